@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import fields
 from typing import Any, TypeVar
 
+from souverix.cli.data_age import DataAgeReporter
 from souverix.cli.output.output import Output
 from souverix.cli.output.times import duration_seconds, parse_duration
 from souverix.client import Client, Context, WaitedTooLong
@@ -51,7 +52,7 @@ def conflict_notices(request: Any, reply: Any) -> list[str]:
 
 
 class Connection(Client):
-    """An API client that warns about closed conflicts and records writes that time out waiting for durability."""
+    """An API client that reports stale data and closed conflicts, and records writes that are not durable in time."""
 
     #: The error for the first write whose --wait-durable timed out.
     late_write: WaitedTooLong | None = None
@@ -59,9 +60,17 @@ class Connection(Client):
     def __init__(self, context: Context, output: Output) -> None:
         super().__init__(context, output.note)
         self._output = output
+        self.data_age = DataAgeReporter(self, output)
+        self._calls.on_stale = self.data_age.report_staleness
+
+    def fetch_all(self, request: Unary[Result], limit: int = 0) -> Result:
+        """See `Client.fetch_all`."""
+        self.data_age.record_request(request)
+        return super().fetch_all(request, limit)
 
     def call(self, request: Unary[Result] | Callable[[], Iterator[Unary[Result]]]) -> Result:
         """See `Client.call`."""
+        self.data_age.record_request(request)
         reply = super().call(request)
         for notice in conflict_notices(request, reply):
             self._output.warn(notice)

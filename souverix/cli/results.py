@@ -52,6 +52,11 @@ def build_status_cell(text: str) -> Text:
     return styled(text, _STYLE_BY_STATUS.get(text, ""))
 
 
+def last_known_cell(status: Text, text: str) -> Text:
+    """Returns a cell with `text`, which marks `status` as last known, in a muted version of the status's colour."""
+    return styled(text, f"dim {status.style}".strip())
+
+
 def compared_status_cell(node: Node, status: Text) -> Cell:
     """Returns a cell with a node's drift or compliance: `status` if it is current, or like "IN_SPEC (report 5m old)".
 
@@ -60,17 +65,17 @@ def compared_status_cell(node: Node, status: Text) -> Cell:
     if status.plain in (EMPTY_CELL, "UNKNOWN"):
         return status
     if node.drift.HasField("gauge_time"):
-        return f"{status.plain} (gauges {age(node.drift, 'gauge_time')} old)"
+        return last_known_cell(status, f"{status.plain} (gauges {age(node.drift, 'gauge_time')} old)")
     if not node.HasField("last_known_time"):
         return status
-    return f"{status.plain} (report {age(node, 'last_known_time')} old)"
+    return last_known_cell(status, f"{status.plain} (report {age(node, 'last_known_time')} old)")
 
 
 def reported_status_cell(node: Node, status: Text) -> Cell:
     """Returns a cell with a status from a node's report: `status` if it is current, or else like "was OK 5m ago"."""
     if status.plain in (EMPTY_CELL, "UNKNOWN") or not node.HasField("last_known_time"):
         return status
-    return f"was {status.plain} {age(node, 'last_known_time')} ago"
+    return last_known_cell(status, f"was {status.plain} {age(node, 'last_known_time')} ago")
 
 
 def flags_cell(resource: Any) -> Cell:
@@ -260,10 +265,6 @@ def warn_about_writes(session: Session, receipts: Iterable[WriteReceipt]) -> Non
 
 
 def print_data_age(session: Session, reply: Any) -> None:
-    """Prints the age of the data in a reply."""
-    if not session.output.is_table:
-        return
-    if reply.HasField("as_of_time"):
-        session.output.note(f"as of {age(reply, 'as_of_time')} ago")
-    else:
-        session.output.note("the age of this data is unknown because at least one domain has never synced")
+    """Prints the age of the data in the latest reply, and warns about its sites that are not on schedule."""
+    if session.output.is_table:
+        session.connection.data_age.report_age(reply.as_of_time if reply.HasField("as_of_time") else None)

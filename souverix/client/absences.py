@@ -38,6 +38,10 @@ class Absences(NamedTuple):
     #: The sites that are overdue, unexpectedly disconnected or revoked.
     unexpected: Sequence[domain_pb2.Domain] = ()
 
+    def only(self, domain: str) -> Absences:
+        """Returns the absence of the domain with the given ID, without those of its subdomains."""
+        return Absences(*([site for site in sites if site.id == domain] for sites in self))
+
 
 def is_on_schedule(
     domain: domain_pb2.Domain, related: Iterable[domain_pb2.Domain] = (), now_s: float | None = None
@@ -61,7 +65,7 @@ def is_on_schedule(
         absent_s < OPPORTUNISTIC_PERIODS * (link.authority.record.sync.frequency.seconds or DEFAULT_FREQUENCY_S)
         for link in (domain, *related)
         # The link leads down to the domain, or up from the serving controller, whose own domain is reachable.
-        if (link.id in domain.path if _is_unreachable(link) else domain.id in link.path) and _is_opportunistic(link)
+        if (link.id in domain.path if _is_unreachable(link) else domain.id in link.path) and is_opportunistic(link)
     )
 
 
@@ -70,7 +74,7 @@ def find_absences(domains: Sequence[domain_pb2.Domain], root: str = "", now_s: f
 
     A domain is omitted if its parent already explains its absence. `domains` must list parents before children.
     """
-    opportunistic = list(filter(_is_opportunistic, domains))
+    opportunistic = list(filter(is_opportunistic, domains))
     on_schedule, unexpected = [], []
     verdicts: dict[str, bool] = {}
     for domain in filter(_is_unreachable, domains):
@@ -112,14 +116,15 @@ def describe_problem(domain: domain_pb2.Domain) -> str:
     return f"{domain.id} is disconnected"
 
 
+def is_opportunistic(domain: domain_pb2.Domain) -> bool:
+    """Returns whether a domain has its own controller, which connects to its parent whenever it can."""
+    record = domain.authority.record
+    return bool(record.controller) and record.sync.mode == authority_pb2.SYNC_MODE_OPPORTUNISTIC
+
+
 def _is_unreachable(domain: domain_pb2.Domain) -> bool:
     return domain.HasField("unreachable_since_time")
 
 
 def _has_schedule(domain: domain_pb2.Domain) -> bool:
     return domain.HasField("air_gap") or domain.HasField("next_sync_time")
-
-
-def _is_opportunistic(domain: domain_pb2.Domain) -> bool:
-    record = domain.authority.record
-    return bool(record.controller) and record.sync.mode == authority_pb2.SYNC_MODE_OPPORTUNISTIC

@@ -25,6 +25,7 @@ from souverix.client.contexts import Context
 from souverix.client.errors import ApiError, ClientError, WaitedTooLong
 from souverix.client.reasons import audit_reason
 from souverix.client.renewal import Renewer
+from souverix.client.staleness import Staleness
 from souverix.dial.attempts import maybe_await
 from souverix.dial.dialer import Connection, Unreachable, run_blocking
 from souverix.dial.limits import chunk_bytes, estimate_transfer_s
@@ -67,14 +68,6 @@ _RESUMABLE_CODES = {
     StatusCode.OUT_OF_RANGE,  # A watch can expire before it has sent its first resume token.
 }
 _WRITES_WITHOUT_REQUEST_ID = ("Delete", "Import", "Renew", "Request", "Rotate", "Upload")
-# Explanations for the staleness causes that a controller reports.
-_STALE_CAUSES = {
-    "air-gap": "showing the last known state across an air gap",
-    "link": "a link is down or has just reconnected",
-    "log": "the replica cannot reach its event log",
-    "schedule": "a link is waiting for its next scheduled sync",
-    "stall": "reports are not being recorded",
-}
 _LOG = logging.getLogger("souverix.client")
 
 
@@ -115,7 +108,9 @@ class AsyncClient:
         self._connections = Connections(self.context, self._is_blocking)
         #: Whether any reply has had fields from a newer release.
         self.has_seen_unknown_fields = False
-        self._stale_addresses: set[str] = set()
+        #: Receives the age and cause of replies that may be stale. By default, it passes a message to `note`.
+        self.on_stale: Callable[[Staleness], None] = lambda staleness: self._note(staleness.describe())
+        self._reported_causes: set[tuple[str, str]] = set()
         self._lagging_addresses: set[str] = set()
         self._note: Callable[[str], None] = note or _LOG.info
         self._warn: Callable[[str], None] = note or _LOG.warning
@@ -387,7 +382,7 @@ class AsyncClient:
             async for reply in replies:
                 if is_first:
                     is_first = False
-                    self._warn_if_stale(address, await maybe_await(call.initial_metadata()))
+                    self._report_staleness(address, await maybe_await(call.initial_metadata()))
                 if hasattr(reply, "read_model") and reply.HasField("read_model"):
                     self._warn_if_behind(address, reply.read_model.pending_node_count)
                 self._warn_if_newer(reply)
@@ -440,17 +435,12 @@ class AsyncClient:
         await maybe_await(self._sleep(backoff_s))
         return True
 
-    def _warn_if_stale(self, address: str, metadata: Any) -> None:
-        """Tells the user if a reply may be stale, at most once per address."""
-        fields = dict(metadata or ())
-        as_of = fields.get("souverix-as-of")
-        if as_of is not None and address not in self._stale_addresses:
-            self._stale_addresses.add(address)
-            cause = _STALE_CAUSES.get(fields.get("souverix-as-of-cause", ""), _STALE_CAUSES["link"])
-            if domains := fields.get("souverix-as-of-domains"):
-                cause += f" (affects {domains})"
-            age = "a domain has never synced" if as_of.startswith("1970-") else f"as of {as_of}"
-            self._note(f"may be stale ({age}): {cause}")
+    def _report_staleness(self, address: str, metadata: Any) -> None:
+        """Calls `on_stale` if a reply may be stale, at most once per address and cause."""
+        staleness = Staleness.from_metadata(dict(metadata or ()))
+        if staleness is not None and (address, staleness.cause) not in self._reported_causes:
+            self._reported_causes.add((address, staleness.cause))
+            self.on_stale(staleness)
 
     def _warn_if_newer(self, reply: Any) -> None:
         """Tells the user, at most once, that replies have fields or enum values from a newer release."""

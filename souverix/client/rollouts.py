@@ -6,10 +6,13 @@ import time
 from collections.abc import Iterable, Sequence, Set
 
 from souverix.formatting import enum_name, format_count
-from souverix.v1 import plan_pb2, rollout_pb2, supply_chain_pb2
+from souverix.v1 import advice_pb2, plan_pb2, rollout_pb2, supply_chain_pb2
 
 #: The `RolloutWaveCounts` fields that count nodes which are neither up to date nor making progress.
 _NOT_UPDATED = ("failed", "stuck", "silent", "deferred", "unapplied", "overridden", "blocked")
+
+#: The `RolloutWaveCounts` fields that count nodes which have failed, or which waiting will not update.
+_PROBLEMS = ("failed", "stuck", "silent", "unapplied", "blocked")
 
 _RESTART_PHRASES = {
     plan_pb2.RESTART_ACTION_RESTART: "restarts",
@@ -79,7 +82,7 @@ def is_rollout_idle(rollout: rollout_pb2.Rollout) -> bool:
     return rollout.state == rollout_pb2.ROLLOUT_STATE_COMPLETED or is_rollout_stopped(rollout)
 
 
-def is_rollout_stopped(rollout: rollout_pb2.Rollout) -> bool:
+def is_rollout_stopped(rollout: rollout_pb2.Rollout | rollout_pb2.RolloutSite) -> bool:
     """Returns whether a rollout is paused, aborted or expired, and so cannot complete without user action."""
     return rollout.state in (
         rollout_pb2.ROLLOUT_STATE_PAUSED,
@@ -116,6 +119,33 @@ def describe_not_updated(waves: Sequence[rollout_pb2.RolloutWaveCounts]) -> str:
     """Summarizes the nodes that are neither updated nor in progress, such as "1 failed, 2 stuck". May be empty."""
     counts = {field: sum(getattr(wave, field) for wave in waves) for field in _NOT_UPDATED}
     return ", ".join(f"{number} {label}" for label, number in counts.items() if number)
+
+
+def describe_normal_progress(rollout: rollout_pb2.Rollout, report: rollout_pb2.ExplainRolloutResponse) -> str:
+    """Returns a headline such as "Updating wave 1 of 3" if the only advice is to let a healthy rollout continue.
+
+    The result is empty if the advice is SAFE, if the rollout is not under way, or if it has a problem: a node that has
+    failed or cannot take the change, or a domain that is unexpectedly unreachable.
+    """
+    if report.advice not in (advice_pb2.ADVICE_WAIT, advice_pb2.ADVICE_UNKNOWN):
+        return ""
+    all_waves = [*rollout.waves, *(counts for row in report.progress for counts in row.waves)]
+    if (
+        any(getattr(counts, field) for counts in all_waves for field in _PROBLEMS)
+        or any(domain.unreachable for domain in report.domains)
+        or any(map(is_rollout_stopped, report.sites))
+    ):
+        return ""
+    is_updating = any(counts.ready or counts.draining or counts.updating or counts.soaking for counts in rollout.waves)
+    if rollout.state == rollout_pb2.ROLLOUT_STATE_TAIL:
+        return f"{'Updating' if is_updating else 'Waiting for'} the remaining nodes"
+    if rollout.state != rollout_pb2.ROLLOUT_STATE_RUNNING:
+        return ""
+    # The nodes outside the declared waves form one more wave, if there are any.
+    declared_count = len(rollout.strategy.waves)
+    wave_count = max(1, declared_count + bool(count_wave_nodes(*rollout.waves[declared_count:])))
+    wave = min(max(1, rollout.released_waves), wave_count)
+    return f"{'Updating' if is_updating else 'Waiting in'} wave {wave} of {wave_count}"
 
 
 def describe_update(change: plan_pb2.VulnerabilityChange) -> str:

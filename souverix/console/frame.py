@@ -12,6 +12,7 @@ MENU = (
     {
         "/rollouts": "Rollouts",
         "/policies": "Policies",
+        "/commands": "Commands",
         "/enrollments": "Enrollments",
         "/software": "Software",
         "/vulnerabilities": "Vulnerabilities",

@@ -17,6 +17,7 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
 from souverix.client import AsyncClient, ClientError
+from souverix.client.absences import Absences, fetch_absences
 from souverix.console.display import format_number
 from souverix.console.forms.action import get_denial_reason
 from souverix.console.frame import MENU
@@ -136,8 +137,9 @@ async def _include_domain(client: AsyncClient, navigation: Navigation, domain: s
 async def load_menu_counts(client: AsyncClient, domain: str) -> dict[str, str]:
     """Returns the badge count for each menu entry in a domain's subtree.
 
-    Zero counts are omitted, and unknown counts are "?". If a subdomain is out of sync, the counts include its last
-    known values, so they end with "*" and are shown even if they are zero. Returns an empty dictionary if an RPC fails.
+    Zero counts are omitted, and unknown counts are "?". The counts include the last known values of unreachable
+    sites. If such a site is not on schedule, they end with "*" and are shown even if they are zero. Returns an empty
+    dictionary if an RPC fails.
     """
     with suppress(ClientError):
         # Check access first, so that polling does not fill the audit log with denied requests.
@@ -173,12 +175,13 @@ async def _fetch_counts(client: AsyncClient, domain: str) -> dict[str, str]:
     if site.domain not in reply.domain.path:
         # A controller has only partial data for domains outside its own subtree.
         return dict.fromkeys(counts, "?")
-    is_stale = reply.domain.summary.unreachable_domain_count > 0
+    absences = await fetch_absences(client, domain) if reply.domain.summary.unreachable_domain_count else Absences()
+    is_stale = bool(absences.unexpected)
     marker = "*" if is_stale else ""
     labels = {entry: format_number(count) + marker for entry, count in counts.items() if count or is_stale}
     if pending.next_page_token:
         labels["enrollments"] = f"{len(pending.enrollments)}+{marker}"
-    if reply.domain.HasField("unreachable_since_time"):
+    if absences.only(domain).unexpected or not reply.domain.HasField("as_of_time"):
         labels |= dict.fromkeys(("nodes", "enrollments", "conflicts"), "?")
     if not attention.complete:
         labels["attention"] = "?"

@@ -23,11 +23,14 @@ from souverix.console.form_handler import MAX_FIELD_BYTES, read_form
 from souverix.console.forms.action import get_denial_reason
 from souverix.console.pages.domains import get_site
 from souverix.console.view import PageView
-from souverix.v1 import controller_pb2
+from souverix.v1 import command_pb2, controller_pb2
 from souverix.v1.audit_pb2 import AuditChange
 
 #: How long a page waits for a running transfer, so that a small bundle needs no progress page.
 WAIT_S = 1.0
+
+#: Maximum number of unfinished commands that are listed for each air-gapped site.
+MAX_COMMANDS_SHOWN = 5
 
 _EXPORT_METHOD = "ControllerService/ExportBundle"
 _IMPORT_METHOD = "ControllerService/ImportBundle"
@@ -92,12 +95,28 @@ async def _build_forms_view(request: BundleRequest, form: Mapping[str, str], err
         "denial": denial,
         "peers": peers,
         "bundle_peers": [peer for peer in peers if peer.HasField("export_time") or peer.HasField("import_time")],
+        "air_gaps": [
+            (peer, await _list_open_commands(console.client, peer)) for peer in peers if peer.HasField("air_gap")
+        ],
         "transfers": console.transfers.list_session(request.session_key),
         "token": console.form_token,
         "form": form,
         "error": error,
     }
     return PageView("bundles", "Bundles", values, site.home_domain)
+
+
+async def _list_open_commands(client: AsyncClient, peer: controller_pb2.Peer) -> command_pb2.ListCommandsResponse:
+    """Returns the newest commands that wait for results from an air-gapped child. Commands never travel upstream."""
+    if peer.domain != peer.air_gap.domain:
+        return command_pb2.ListCommandsResponse()
+    request = command_pb2.ListCommandsRequest(
+        domain=peer.domain,
+        include_subtree=True,
+        states=[command_pb2.DELIVERY_STATE_PENDING, command_pb2.DELIVERY_STATE_DISPATCHED],
+        page_size=MAX_COMMANDS_SHOWN,
+    )
+    return await client.call(request)
 
 
 async def _start_export(request: BundleRequest) -> PageView | Response:

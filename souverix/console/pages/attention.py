@@ -12,6 +12,7 @@ from urllib.parse import quote, urlencode
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.client import AsyncClient
+from souverix.client.absences import Absences, fetch_absences
 from souverix.console.display import enum_label, humanize_message, humanize_name, parse_time, short_name
 from souverix.console.forms.action import get_denial_reasons
 from souverix.console.lists import Columns, fetch_page
@@ -239,6 +240,13 @@ async def summarize_open_items(
     return await client.call(_build_request(domain, as_of_time))
 
 
+async def fetch_queue_absences(
+    client: AsyncClient, reply: attention_pb2.ListAttentionItemsResponse, domain: str, as_of_time: Timestamp | None
+) -> Absences:
+    """Fetches the sites whose items in `reply`, which covers a domain's subtree, are only last known."""
+    return await fetch_absences(client, domain, as_of_time) if reply.HasField("unreachable_since_time") else Absences()
+
+
 def _build_request(domain: str, as_of_time: Timestamp | None) -> attention_pb2.ListAttentionItemsRequest:
     return attention_pb2.ListAttentionItemsRequest(
         domain=domain, include_subtree=True, as_of_time=as_of_time, summarize_kinds=True, page_size=1
@@ -271,6 +279,7 @@ async def list_items(client: AsyncClient, path: Mapping[str, str], query: Mappin
     values = {
         "domain": domain,
         "listing": listing,
+        "absences": await fetch_queue_absences(client, listing.reply, domain, as_of_time),
         "state": state,
         "kind": kind,
         "denials": denials,

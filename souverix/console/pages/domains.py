@@ -10,7 +10,7 @@ from souverix.client import AsyncClient
 from souverix.console.display import MODES, format_number, parse_time
 from souverix.console.forms.action import get_denial_reason
 from souverix.console.pages import heat_map
-from souverix.console.pages.attention import summarize_open_items
+from souverix.console.pages.attention import fetch_queue_absences, summarize_open_items
 from souverix.console.pages.graph.view import TEMPLATE_VALUES, load_graph
 from souverix.console.pages.lag import WINDOWS, load_lag
 from souverix.console.pages.rollouts import fetch_rollouts
@@ -65,6 +65,7 @@ async def show_domain(client: AsyncClient, path: Mapping[str, str], query: Mappi
         "describe_anomalies": describe_anomalies,
         "as_of_time": as_of_time,
         "attention": attention,
+        "absences": await fetch_queue_absences(client, attention, name, as_of_time),
         "rollouts": rollouts,
         "may_add": not add_node_denial,
         "is_counting": graph.reply.pending_node_count > 0,

@@ -11,6 +11,7 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.client import AsyncClient
+from souverix.client.absences import Absences, fetch_absences
 from souverix.client.rollouts import is_job
 from souverix.console.display import enum_label, parse_time
 from souverix.console.forms.action import ActionButton, get_denial_reason
@@ -59,8 +60,11 @@ async def show_node(client: AsyncClient, path: Mapping[str, str], query: Mapping
     now_s = as_of_time.seconds if as_of_time else time.time()
     # The node is read first, because its errors explain a deleted node or a missing role.
     node, live_details = await _load_node(client, name, as_of_time)
+    is_unreachable = node.connectivity.HasField("unreachable_since_time")
+    absences = await fetch_absences(client, node.domain, as_of_time) if is_unreachable else Absences()
     values = {
         "node": node,
+        "is_site_on_schedule": bool(absences.only(node.domain).on_schedule),
         "live_details": live_details,
         "comparison": compare(node),
         "versions": list_versions(node),

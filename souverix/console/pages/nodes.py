@@ -10,6 +10,7 @@ from typing import Any
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.client import ApiError, AsyncClient, StatusCode
+from souverix.client.absences import Absences, fetch_absences
 from souverix.client.software import format_versions, reported_versions
 from souverix.console.display import enum_label, parse_time
 from souverix.console.forms.action import ActionButton, get_denial_reason
@@ -72,10 +73,13 @@ async def list_nodes(client: AsyncClient, path: Mapping[str, str], query: Mappin
         "may_add": not add_denial,
         "nodes": None,
         "node_counts": None,
+        "absences": Absences(),
         "error": "",
     }
     try:
-        values["nodes"] = await fetch_node_page(client, name, node_filter, query)
+        values["nodes"] = nodes = await fetch_node_page(client, name, node_filter, query)
+        if any(node.connectivity.HasField("unreachable_since_time") for node in nodes.rows):
+            values["absences"] = await fetch_absences(client, name, as_of_time)
         if counts := await count_nodes(client, name, group_by, node_filter, as_of_time):
             groups = paginate(counts.groups, query, GROUP_COLUMNS, key="groups")
             values |= {"node_counts": counts, "groups": groups}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from souverix.client.rollouts import count_updated_nodes, count_wave_nodes, is_job
+from souverix.client.rollouts import count_updated_nodes, count_wave_nodes, describe_normal_progress, is_job
 from souverix.console.display import enum_label
 from souverix.v1.rollout_pb2 import ExplainRolloutResponse, Rollout, RolloutProgress, RolloutWaveCounts
 
@@ -74,6 +74,8 @@ def build_verdict(rollout: Rollout, report: ExplainRolloutResponse) -> Verdict:
     if rollout.share_domain:
         reasons.append(f"Safety is assessed only for the full rollout in {rollout.domain}")
         return Verdict(*_summarize_share(rollout.share_domain, report.progress), reasons)
+    if progress := describe_normal_progress(rollout, report):
+        return Verdict(progress, "", reasons)
     return Verdict(*_ADVICE.get(advice, _UNKNOWN), reasons)
 
 

@@ -21,6 +21,7 @@ from souverix.cli.requests import apply_options
 from souverix.cli.resources import Resource
 from souverix.cli.results import cell
 from souverix.client import ApiError, AsyncClient, StatusCode
+from souverix.client.absences import Absences, fetch_absences
 from souverix.console import display, frame
 from souverix.console.catalog import ACTIONS, EDITOR_TITLES
 from souverix.console.forms.action import get_denial_reason, get_denial_reasons
@@ -29,7 +30,7 @@ from souverix.console.resources.actions import build_resource_action
 from souverix.console.resources.editing import flatten_config
 from souverix.console.view import PageView
 from souverix.formatting import normalize_numbers
-from souverix.v1 import controller_pb2, domain_pb2
+from souverix.v1 import controller_pb2
 
 #: The API sorts by name. Lists up to this length are fetched in full, so that the console can sort them by relevance.
 MAX_SORTED = 2000
@@ -120,7 +121,7 @@ async def _show_list(client: AsyncClient, kind_name: str, domain: str, query: Ma
             "buttons": await _load_buttons(client, kind_name, ["edit", "delete"], domain, listed_domains),
             "resource_domain": _resource_domain,
             "site": await client.call(controller_pb2.GetSiteRequest()),
-            "unreachable_domains": await _list_unreachable_domains(client, domain, subtree=True),
+            "absences": await _load_absences(client, domain),
             "ancestors": ancestor_denials,
             "inherited": [
                 resource
@@ -170,7 +171,7 @@ async def _show_details(client: AsyncClient, kind_name: str, domain: str, name: 
         "state": _get_field_rows(resource, *_HIDDEN_FIELDS),
         "buttons": await _load_buttons(client, kind_name, ["edit", "delete"], domain, {domain}),
         "site": await client.call(controller_pb2.GetSiteRequest()),
-        "unreachable_domains": await _list_unreachable_domains(client, domain, subtree=False),
+        "absences": (await _load_absences(client, domain)).only(domain),
     }
     title = display.short_name(name) if kind.names.endswith("*") else _kind_title(kind_name)
     if kind_name == "role-binding":  # Role binding IDs are usually generated, so they make poor titles.
@@ -206,19 +207,11 @@ def _find_method(kind: Resource, *verbs: str) -> str:
     )
 
 
-async def _list_unreachable_domains(client: AsyncClient, domain: str, *, subtree: bool) -> list[Any]:
-    """Returns the unreachable domains, omitting any whose parent is also unreachable."""
+async def _load_absences(client: AsyncClient, domain: str) -> Absences:
     # A user can read an inherited policy without having access to its domain.
     if await get_denial_reason(client, "DomainService/GetDomain", domain):
-        return []
-    request = domain_pb2.ListDomainsRequest(domain=domain, include_subtree=subtree)
-    candidates = (
-        candidate for candidate in (await client.fetch_all(request)).domains if subtree or candidate.id == domain
-    )
-    unreachable_domains = {
-        candidate.id: candidate for candidate in candidates if candidate.HasField("unreachable_since_time")
-    }
-    return [candidate for candidate in unreachable_domains.values() if candidate.parent not in unreachable_domains]
+        return Absences()
+    return await fetch_absences(client, domain)
 
 
 def _resource_domain(resource: Any) -> str:

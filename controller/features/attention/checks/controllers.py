@@ -24,8 +24,8 @@ from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.hops import (
     CONTINUOUS,
     Hop,
-    get_controller_chain,
     get_allowance_ms,
+    get_controller_chain,
     get_recorded_down_since_ms,
     is_manual,
     recorded_link,

@@ -5,7 +5,7 @@ All output reflects the view of the controller that the CLI is connected to.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
@@ -38,6 +38,7 @@ from souverix.cli.results import (
 )
 from souverix.cli.session import Session, Verbs
 from souverix.client import StatusCode
+from souverix.client.absences import is_on_schedule, is_opportunistic
 from souverix.client.errors import ApiError, WaitedTooLong
 from souverix.formatting import enum_field_name, format_availability, format_count, format_duration, format_size
 from souverix.settings.options import option
@@ -142,22 +143,23 @@ def count_backlog(lag: connectivity_pb2.ReplicationLag) -> int:
     return sum(count for _, count in lag.backlog.ListFields())
 
 
-def _format_peer(peer: controller_pb2.Peer) -> Text:
-    text = styled(f"{enum_field_name(peer, 'role').lower()} link ").append_text(_format_state(peer))
+def _format_peer(peer: controller_pb2.Peer, *, on_schedule: bool) -> Text:
+    state = styled(_format_state(peer).plain) if on_schedule else _format_state(peer)
+    text = styled(f"{enum_field_name(peer, 'role').lower()} link ").append_text(state)
     if peer.HasField("last_seen_time"):
         text.append(f", seen {age(peer, 'last_seen_time')} ago")
     lag = format_lag(peer.lag) if peer.HasField("lag") else "replication lag unknown"
     if lag == _NO_LAG:
         text.append(f"; {lag}")
     else:
-        is_planned = peer.HasField("next_sync_time") or _is_air_gapped(peer)
+        is_planned = on_schedule or peer.HasField("next_sync_time") or _is_air_gapped(peer)
         text.append(f"\n  {lag}", style="" if is_planned else "yellow")
     if peer.limit_waits or peer.limit_uses:
         text.append("\n  limit used: ").append_text(_format_limit_usage(peer))
     return text
 
 
-def _format_domain_label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | None) -> Text:
+def _format_domain_label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | None, *, on_schedule: bool) -> Text:
     """Formats a domain's entry in the domain tree: its authority, node count, sync status and peer link."""
     record = domain.authority.record
     authority = [
@@ -174,16 +176,18 @@ def _format_domain_label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | 
     state = [(format_count(domain.summary.node_count, "node"), "")]
     if domain.summary.open_conflict_count:
         state.append((format_count(domain.summary.open_conflict_count, "open conflict"), "red"))
+    absence_style = "" if on_schedule else "yellow"
     if domain.HasField("as_of_time"):
         state.append((f"as of {age(domain, 'as_of_time')} ago", ""))
     else:
-        state.append(("nothing received yet", "yellow"))
+        state.append(("nothing received yet", absence_style))
     if domain.controller_revoked:
         state.append(("controller revoked", "red"))
     elif domain.HasField("next_sync_time"):
         state.append((f"next sync {format_due_time(domain, 'next_sync_time')}", ""))
     elif domain.HasField("unreachable_since_time") and not domain.HasField("air_gap"):
-        state.append((f"unreachable for {age(domain, 'unreachable_since_time')}", "yellow"))
+        absence = "on schedule" if on_schedule else f"unreachable for {age(domain, 'unreachable_since_time')}"
+        state.append((absence, absence_style))
     lines = [
         Text("  ").join(styled(*part) for part in authority),
         Text("\n  ").join(styled(*part) for part in details),
@@ -191,16 +195,18 @@ def _format_domain_label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | 
     ]
     if domain.id == domain.air_gap.domain and (air_gap := describe_air_gap(domain)):
         lines.append(air_gap)
-    return Text("\n  ").join([*lines, _format_peer(peer)] if peer is not None else lines)
+    return Text("\n  ").join([*lines, _format_peer(peer, on_schedule=on_schedule)] if peer is not None else lines)
 
 
-def build_domain_trees(domains: Iterable[domain_pb2.Domain], peers: Iterable[controller_pb2.Peer] = ()) -> list[Tree]:
+def build_domain_trees(domains: Sequence[domain_pb2.Domain], peers: Iterable[controller_pb2.Peer] = ()) -> list[Tree]:
     """Arranges domains into trees. Returns more than one tree if some parents are not visible to the caller."""
     peers_by_domain = {peer.domain: peer for peer in peers}
+    opportunistic_domains = list(filter(is_opportunistic, domains))
     trees: list[Tree] = []
     branches: dict[str, Tree] = {}
     for domain in domains:  # Parents come before their children.
-        label = _format_domain_label(domain, peers_by_domain.get(domain.id))
+        on_schedule = is_on_schedule(domain, opportunistic_domains)
+        label = _format_domain_label(domain, peers_by_domain.get(domain.id), on_schedule=on_schedule)
         parent_branch = branches.get(domain.parent)
         branches[domain.id] = Tree(label) if parent_branch is None else parent_branch.add(label)
         if parent_branch is None:

@@ -28,9 +28,9 @@ def _format_kind(item: attention_pb2.AttentionItem) -> str:
 
 
 def _format_state(item: attention_pb2.AttentionItem) -> Cell:
-    """Formats an item's state, such as "ACKNOWLEDGED by user:alice", with a marker if the item may be stale."""
+    """Formats an item's state, such as "ACKNOWLEDGED by user:alice", with a marker if it is only last known."""
     principal_suffix = f" by {item.mark_principal}" if item.mark_principal else ""
-    staleness = " (may be stale)" if item.HasField("unreachable_since_time") else ""
+    staleness = " (last known)" if item.HasField("unreachable_since_time") else ""
     return build_status_cell(f"{enum_field_name(item, 'state')}{principal_suffix}{staleness}")
 
 
@@ -116,7 +116,7 @@ def get_attention(session: Session, name: str, **option_values: Any) -> None:
         if not reply.complete:
             session.output.note("the controller has not finished evaluating the fleet; items may be missing or stale")
         if reply.HasField("unreachable_since_time"):
-            session.output.note("some domains have no current data; items may be missing or stale")
+            session.connection.data_age.report_unreachable_domains(reply.unreachable_since_time)
         if reply.unknown_kinds:
             kinds = (enum_name(attention_pb2.AttentionKind.DESCRIPTOR, kind) for kind in reply.unknown_kinds)
             session.output.note(

@@ -27,6 +27,7 @@ from souverix.cli.results import (
     flags_cell,
     format_due_time,
     labels,
+    last_known_cell,
     present_rows,
     print_data_age,
     reported_status_cell,
@@ -36,7 +37,7 @@ from souverix.cli.waiting import add_wait
 from souverix.client import Client, StatusCode
 from souverix.client.errors import POLICIES_NOT_CURRENT, ApiError
 from souverix.client.software import declared_versions, format_versions, reported_versions
-from souverix.formatting import enum_field_name, is_linked
+from souverix.formatting import is_linked
 from souverix.settings.options import option
 from souverix.v1 import node_pb2
 
@@ -61,9 +62,10 @@ def format_connectivity_mode(node: node_pb2.Node) -> Cell:
     if not connectivity.HasField("unreachable_since_time"):
         return enum_cell(connectivity.link, "mode")
     unreachable_for = age(connectivity, "unreachable_since_time")
-    if connectivity.HasField("next_sync_time") or connectivity.air_gapped:
-        return enum_cell(connectivity.last_known, "mode").append(f" as of {unreachable_for} ago")
-    return styled(f"unknown {unreachable_for} (was {enum_field_name(connectivity.last_known, 'mode')})", "magenta")
+    if not connectivity.last_known.mode:
+        return styled(f"unknown for {unreachable_for}", "dim")
+    mode = enum_cell(connectivity.last_known, "mode")
+    return last_known_cell(mode, f"was {mode.plain} {unreachable_for} ago")
 
 
 def format_last_seen(node: node_pb2.Node) -> str:

@@ -12,6 +12,7 @@ from souverix.client.rollouts import (
     count_wave_nodes,
     describe_exception_scope,
     describe_local_stop,
+    describe_normal_progress,
     describe_not_updated,
     disconnected_domain_warnings,
     get_active_exceptions,
@@ -119,14 +120,16 @@ def show_rollout(session: Session, rollout: rollout_pb2.Rollout) -> None:
     output.note("; ".join(filter(None, totals)))
 
 
-def show_rollout_details(session: Session, report: rollout_pb2.ExplainRolloutResponse, limit: int) -> None:
+def show_rollout_details(
+    session: Session, rollout: rollout_pb2.Rollout, report: rollout_pb2.ExplainRolloutResponse, limit: int
+) -> None:
     """Prints the rollout's safety assessment, the `limit` domains with the largest disruption budgets, and the nodes
     that have not been updated yet.
     """
     output = session.output
     if report.advice:
         output.line()
-        output.line(enum_cell(report, "advice"), "; ".join(report.reasons))
+        output.line(describe_normal_progress(rollout, report) or enum_cell(report, "advice"), "; ".join(report.reasons))
     if len(report.domains) > 1:
         output.line()
         _show_domains(session, report.domains, limit)

@@ -163,7 +163,7 @@ def status(session: Session, name: str, targets_job: bool, subdomain: str | None
         rollout = _watch_rollout(session, rollout)
     report = session.connection.call(rollout_pb2.ExplainRolloutRequest(name=rollout.name, page_size=limit))
     if output.is_table:
-        show_rollout_details(session, report, limit)
+        show_rollout_details(session, rollout, report, limit)
     else:
         output.document({"rollout": as_document(rollout), **as_document(report)})
     if watch:

@@ -1,0 +1,48 @@
+"""Parses the response metadata with which a controller reports that a reply may be stale."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+_EXPLANATIONS = {
+    "air-gap": "showing the last known state across an air gap",
+    "link": "a link is down or has just reconnected",
+    "log": "the replica cannot reach its event log",
+    "schedule": "a link is waiting for its next scheduled sync",
+    "stall": "reports are not being recorded",
+}
+
+
+class Staleness(NamedTuple):
+    """How old a reply's data is, and why."""
+
+    #: The time up to which the data is complete, in RFC 3339. Empty if a domain has never synced.
+    as_of: str
+    #: "air-gap", "link", "log", "schedule" or "stall".
+    cause: str
+    #: The affected domains that the caller may see, such as "a, b" or "a, b, c, d, e and 2 more". May be empty.
+    domains: str
+
+    @classmethod
+    def from_metadata(cls, metadata: Mapping[str, str]) -> Staleness | None:
+        """Returns None if the reply is up to date. A cause from a newer release counts as a failed link."""
+        if (as_of := metadata.get("souverix-as-of")) is None:
+            return None
+        cause = metadata.get("souverix-as-of-cause", "")
+        return cls(
+            "" if as_of.startswith("1970-") else as_of,
+            cause if cause in _EXPLANATIONS else "link",
+            metadata.get("souverix-as-of-domains", ""),
+        )
+
+    @property
+    def is_on_schedule(self) -> bool:
+        """Whether every affected domain is on schedule, as `souverix.client.absences` defines it."""
+        return self.cause in ("air-gap", "schedule")
+
+    def describe(self) -> str:
+        """Returns a message with the time, the cause and the affected domains."""
+        age = f"as of {self.as_of}" if self.as_of else "a domain has never synced"
+        affected = self.domains and f" (affects {self.domains})"
+        return f"may be stale ({age}): {_EXPLANATIONS[self.cause]}{affected}"
