@@ -61,6 +61,10 @@ class DataAgeReporter:
         """Reports that some of the last reply's domains have been unreachable since a time."""
         self._explain(since_time, self._find_queried_absences())
 
+    def find_absences(self, root: str) -> Absences:
+        """Returns the absences in a domain's subtree. They are empty if the domains cannot be listed."""
+        return find_absences(self._domains, root)
+
     def _explain(self, as_of_time: Timestamp | None, absences: Absences) -> None:
         reason = ""
         if absences.on_schedule and not absences.unexpected:
@@ -105,7 +109,7 @@ class DataAgeReporter:
             return Absences()
         if hasattr(query, "as_of_time") and query.HasField("as_of_time"):
             return Absences()
-        absences = find_absences(self._domains, query.domain)
+        absences = self.find_absences(query.domain)
         return absences if query.include_subtree or not query.domain else absences.only(query.domain)
 
     @cached_property

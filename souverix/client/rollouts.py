@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Sequence, Set
 
+from souverix.client.absences import Absences
 from souverix.formatting import enum_name, format_count
 from souverix.v1 import advice_pb2, plan_pb2, rollout_pb2, supply_chain_pb2
 
@@ -170,6 +171,17 @@ def describe_vulnerabilities(sample: plan_pb2.VulnerabilitySample) -> str:
     listing = ", ".join(f"{entry.id} ({enum_name(severity_enum, entry.severity).lower()})" for entry in sample.worst)
     omitted_count = sample.count - len(sample.worst)
     return f"{listing} and {omitted_count} more" if omitted_count else listing
+
+
+def excuse_planned_absences(report: rollout_pb2.ExplainRolloutResponse, absences: Absences) -> None:
+    """Clears the `unreachable` flag of the domains that are on schedule, so that they cause no warnings.
+
+    A controller already omits the flag for air gaps and periodic links, but not for opportunistic links.
+    """
+    verdicts = {site.id: True for site in absences.on_schedule} | {site.id: False for site in absences.unexpected}
+    for domain in report.domains:  # Parents come first.
+        if verdicts.setdefault(domain.domain, verdicts.get(domain.parent, False)):
+            domain.unreachable = False
 
 
 def disconnected_domain_warnings(domains: Iterable[rollout_pb2.RolloutDomain]) -> list[str]:

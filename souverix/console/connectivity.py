@@ -1,4 +1,4 @@
-"""Derives what `templates/connectivity.html` shows about the link to a domain or a node."""
+"""Derives what the pages show about the link to a domain or a node."""
 
 from __future__ import annotations
 
@@ -8,11 +8,21 @@ from itertools import pairwise
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from souverix.client import AsyncClient
+from souverix.client.absences import Absences, fetch_absences
+from souverix.console.forms.action import get_denial_reason
 from souverix.v1 import connectivity_pb2, controller_pb2, domain_pb2
 
 #: The upper limit of each segment of the sync debt meter, by label. Every meter has this scale, so that any two are
 #: comparable at a glance.
 DEBT_SCALE_S = {"1m": 60, "1h": 3600, "1d": 86_400, "30d": 30 * 86_400}
+
+
+async def load_absences(client: AsyncClient, domain: str) -> Absences:
+    """Returns the absences in a domain's subtree, or none if the user sees only what is inherited from the domain."""
+    if await get_denial_reason(client, "DomainService/GetDomain", domain):
+        return Absences()
+    return await fetch_absences(client, domain)
 
 
 def fill_debt_segments(behind_s: int) -> list[int]:

@@ -102,10 +102,8 @@ def test_last_known_values_are_labelled_and_not_counted_as_live(fleet: Fleet, is
 
     assert "1 of 2 nodes healthy" in headline(root)
     assert not root.node_ids("mode = LIVE OR health = OK")
-    assert "LIVE as of 1m ago" in root.ctl("get nodes").out
-    warning = root.ctl("get policies").err
-    assert "air gap" in warning
-    assert "scheduled" not in warning
+    assert "was LIVE 1m ago" in root.ctl("get nodes").out
+    assert root.ctl("get policies").err.startswith("as of 1m ago (waiting for the next sync with island)\n")
 
     page = page_text(fleet, "/domains/island")
     assert "Air-gapped. Last bundle written 1m ago: 1 of 2 nodes healthy. No changes waiting." in page

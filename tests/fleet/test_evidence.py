@@ -281,7 +281,7 @@ def test_a_domain_that_never_synced_is_unreachable_since_its_creation(
     assert domain["unreachableSinceTime"] == domain["createTime"]
     assert "asOfTime" not in domain
     assert "1970-" not in root.ctl("get graph --depth 4 -o json").out
-    assert "unknown 1m (was AUTONOMOUS)" in root.ctl("get nodes").out
+    assert "was AUTONOMOUS 1m ago" in root.ctl("get nodes").out
     page = console_page(fleet, "/domains/new").text
     assert "Nothing received yet" in page
     assert "air-gapped, nothing received yet" in page

@@ -23,7 +23,7 @@ from souverix.console.form_handler import MAX_FIELD_BYTES, read_form
 from souverix.console.forms.action import get_denial_reason
 from souverix.console.pages.domains import get_site
 from souverix.console.view import PageView
-from souverix.v1 import command_pb2, controller_pb2
+from souverix.v1 import command_pb2, controller_pb2, domain_pb2
 from souverix.v1.audit_pb2 import AuditChange
 
 #: How long a page waits for a running transfer, so that a small bundle needs no progress page.
@@ -113,10 +113,20 @@ async def _list_open_commands(client: AsyncClient, peer: controller_pb2.Peer) ->
     request = command_pb2.ListCommandsRequest(
         domain=peer.domain,
         include_subtree=True,
-        states=[command_pb2.DELIVERY_STATE_PENDING, command_pb2.DELIVERY_STATE_DISPATCHED],
+        states=[command_pb2.DELIVERY_STATE_PENDING],
         page_size=MAX_COMMANDS_SHOWN,
     )
-    return await client.call(request)
+    reply = await client.call(request)
+    if not reply.commands:
+        return reply
+    # The list also has commands that are pending only outside the site, and it omits where each command is waiting.
+    subtree = domain_pb2.ListDomainsRequest(domain=peer.domain, include_subtree=True, paths_only=True)
+    site_domains = {domain.id for domain in (await client.fetch_all(subtree)).domains}
+    commands = [(await client.call(command_pb2.GetCommandRequest(name=entry.name))).command for entry in reply.commands]
+    return command_pb2.ListCommandsResponse(
+        commands=[command for command in commands if any(wait.domain in site_domains for wait in command.waits)],
+        next_page_token=reply.next_page_token,
+    )
 
 
 async def _start_export(request: BundleRequest) -> PageView | Response:

@@ -17,10 +17,12 @@ from souverix.client.rollouts import (
     count_wave_nodes,
     describe_exception_scope,
     describe_not_updated,
+    excuse_planned_absences,
     get_active_exceptions,
     is_job,
     list_other_stops,
 )
+from souverix.console.connectivity import load_absences
 from souverix.console.display import enum_label, humanize_message
 from souverix.console.forms.action import get_denial_reason
 from souverix.console.lists import Columns, fetch_page
@@ -105,6 +107,8 @@ async def show_rollout(client: AsyncClient, path: Mapping[str, str], query: Mapp
         _get_policy_or_job(client, rollout),
         _list_revisions(client, rollout),
     )
+    if any(domain.unreachable for domain in nodes.reply.domains):
+        excuse_planned_absences(nodes.reply, await load_absences(client, nodes.reply.domains[0].domain))
     spec = MessageToDict(source.spec) if source else {}
     values = {
         "rollout": rollout,

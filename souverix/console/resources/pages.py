@@ -21,9 +21,9 @@ from souverix.cli.requests import apply_options
 from souverix.cli.resources import Resource
 from souverix.cli.results import cell
 from souverix.client import ApiError, AsyncClient, StatusCode
-from souverix.client.absences import Absences, fetch_absences
 from souverix.console import display, frame
 from souverix.console.catalog import ACTIONS, EDITOR_TITLES
+from souverix.console.connectivity import load_absences
 from souverix.console.forms.action import get_denial_reason, get_denial_reasons
 from souverix.console.lists import Listing, fetch_page, paginate
 from souverix.console.resources.actions import build_resource_action
@@ -121,7 +121,7 @@ async def _show_list(client: AsyncClient, kind_name: str, domain: str, query: Ma
             "buttons": await _load_buttons(client, kind_name, ["edit", "delete"], domain, listed_domains),
             "resource_domain": _resource_domain,
             "site": await client.call(controller_pb2.GetSiteRequest()),
-            "absences": await _load_absences(client, domain),
+            "absences": await load_absences(client, domain),
             "ancestors": ancestor_denials,
             "inherited": [
                 resource
@@ -171,7 +171,7 @@ async def _show_details(client: AsyncClient, kind_name: str, domain: str, name: 
         "state": _get_field_rows(resource, *_HIDDEN_FIELDS),
         "buttons": await _load_buttons(client, kind_name, ["edit", "delete"], domain, {domain}),
         "site": await client.call(controller_pb2.GetSiteRequest()),
-        "absences": (await _load_absences(client, domain)).only(domain),
+        "absences": (await load_absences(client, domain)).only(domain),
     }
     title = display.short_name(name) if kind.names.endswith("*") else _kind_title(kind_name)
     if kind_name == "role-binding":  # Role binding IDs are usually generated, so they make poor titles.
@@ -205,13 +205,6 @@ def _find_method(kind: Resource, *verbs: str) -> str:
         for method in service.methods
         if method.input_type in requests
     )
-
-
-async def _load_absences(client: AsyncClient, domain: str) -> Absences:
-    # A user can read an inherited policy without having access to its domain.
-    if await get_denial_reason(client, "DomainService/GetDomain", domain):
-        return Absences()
-    return await fetch_absences(client, domain)
 
 
 def _resource_domain(resource: Any) -> str:

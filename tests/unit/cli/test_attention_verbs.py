@@ -76,7 +76,7 @@ async def test_acknowledgements_and_staleness_are_shown(serve: Serve, controller
     marked.state = attention_pb2.ATTENTION_STATE_ACKNOWLEDGED
     controller.on(attention_pb2.ListAttentionItemsRequest, attention_pb2.ListAttentionItemsResponse(items=[marked]))
     result = await ctl("get", "attention", "--server", await serve(controller))
-    assert "ACKNOWLEDGED by user:alice (may be stale)" in result.out
+    assert "ACKNOWLEDGED by user:alice (last known)" in result.out
     assert "has not finished evaluating the fleet" in result.err
 
 

@@ -185,8 +185,8 @@ async def test_intentionally_closed_link_is_not_reported_as_down(serve: Serve, c
     as_of = ("souverix-as-of", "2026-03-01T10:00:00.000Z")
     controller.initial_metadata = (as_of, ("souverix-as-of-cause", "schedule"))
     result = await ctl("get", "peers", "--server", await serve(controller))
-    assert "a link is waiting for its next scheduled sync" in result.err
-    assert "is down" not in result.err
+    assert " ago (waiting for the next sync)\n" in result.err
+    assert "may be stale" not in result.err
 
 
 async def test_rejection_is_not_retried(serve: Serve, controller: ScriptedController) -> None:

@@ -210,5 +210,5 @@ async def test_node_of_a_disconnected_controller_is_never_shown_as_live(
     node = node_pb2.Node(id="n1", connectivity=known)
     controller.on(node_pb2.ListNodesRequest, node_pb2.ListNodesResponse(nodes=[node]))
     result = await ctl("get", "nodes", "--server", await serve(controller))
-    assert "unknown 5m (was LIVE)" in result.out
+    assert "was LIVE 5m ago" in result.out
     assert "15m" not in result.out, "when it linked is not when it was last seen"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 from souverix.console.pages.rollout_verdict import build_verdict, describe_waves, find_wait
@@ -22,6 +24,38 @@ def test_only_current_success_is_green(state: str, row: RolloutProgress, tone: s
     share = Rollout(state=f"ROLLOUT_STATE_{state}", share_domain="zone", strategy={})
 
     assert build_verdict(share, ExplainRolloutResponse(progress=[row])).tone == tone
+
+
+@pytest.mark.parametrize(
+    ("changes", "report_changes", "headline"),
+    [
+        ({}, {}, "Updating wave 1 of 3"),
+        ({}, {"advice": "ADVICE_UNKNOWN"}, "Updating wave 1 of 3"),
+        ({"released_waves": 2, "waves": [{"succeeded": 1}, {"updating": 1}, {}]}, {}, "Updating wave 2 of 2"),
+        ({"strategy": {}, "waves": [{"updating": 1}]}, {}, "Updating wave 1 of 1"),
+        ({"waves": [{"deferred": 1}, {}, {}]}, {}, "Waiting in wave 1 of 2"),
+        ({"state": "ROLLOUT_STATE_TAIL", "waves": [{"succeeded": 1}]}, {}, "Waiting for the remaining nodes"),
+        ({"state": "ROLLOUT_STATE_WAITING"}, {}, "Not safe to advance yet"),
+        ({"waves": [{"succeeded": 1}, {"failed": 1, "updating": 1}, {}]}, {}, "Not safe to advance yet"),
+        ({"waves": [{"blocked": 1}, {}, {}]}, {}, "Not safe to advance yet"),
+        ({}, {"domains": [{"unreachable": True}]}, "Not safe to advance yet"),
+        ({}, {"sites": [{"state": "ROLLOUT_STATE_PAUSED"}]}, "Not safe to advance yet"),
+        ({}, {"progress": [{"separate": True, "waves": [{"failed": 1}]}]}, "Not safe to advance yet"),
+    ],
+)
+def test_only_a_problem_turns_progress_into_a_warning(
+    changes: dict[str, Any], report_changes: dict[str, Any], headline: str
+) -> None:
+    running: dict[str, Any] = {
+        "state": "ROLLOUT_STATE_RUNNING",
+        "strategy": {"waves": [{}, {}]},
+        "waves": [{"soaking": 1}, {"ready": 1}, {"ready": 1}],
+    }
+    report = ExplainRolloutResponse(**{"advice": "ADVICE_WAIT"} | report_changes)
+
+    verdict = build_verdict(Rollout(**running | changes), report)
+
+    assert (verdict.headline, verdict.tone) == (headline, "warn" if headline.startswith("Not safe") else "")
 
 
 def test_the_awaited_wave_of_an_unreachable_domain_follows_from_its_counts() -> None:

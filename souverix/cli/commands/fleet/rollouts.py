@@ -29,6 +29,7 @@ from souverix.client.rollouts import (
     describe_local_stop,
     describe_not_updated,
     disconnected_domain_warnings,
+    excuse_planned_absences,
     is_job,
     is_rollout_idle,
     is_rollout_stopped,
@@ -163,6 +164,9 @@ def status(session: Session, name: str, targets_job: bool, subdomain: str | None
         rollout = _watch_rollout(session, rollout)
     report = session.connection.call(rollout_pb2.ExplainRolloutRequest(name=rollout.name, page_size=limit))
     if output.is_table:
+        if any(domain.unreachable for domain in report.domains):
+            absences = session.connection.data_age.find_absences(report.domains[0].domain)
+            excuse_planned_absences(report, absences)
         show_rollout_details(session, rollout, report, limit)
     else:
         output.document({"rollout": as_document(rollout), **as_document(report)})

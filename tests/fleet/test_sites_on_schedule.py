@@ -1,0 +1,131 @@
+"""The CLI and the console show the age of a site that is on schedule, and warn only about the other sites."""
+
+from __future__ import annotations
+
+import re
+
+from souverix.v1 import controller_pb2
+from tests.fleet.console import console_page
+from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
+
+READS = (
+    *("get nodes", "get nodes --count-by domain", "get attention", "get policies", "get commands", "get rollouts"),
+    *("get domains", "get drift", "get compliance", "get events", "get conflicts", "get vulnerabilities"),
+)
+LIST_PAGES = ("nodes", "attention", "policies", "commands", "role-bindings")
+ROLLOUT_PAGE = "/domains/global/rollouts/global.sip"
+
+
+def strip_tags(html: str) -> str:
+    return " ".join(re.sub(r"<[^>]+>", "", html).split())
+
+
+def find_sites(text: str) -> set[str]:
+    return set(re.findall(r"\b(global|island|metered|ship|zone)\b", text))
+
+
+def assert_cli_warns_about(controller: Controller, *sites: str) -> None:
+    for command in READS:
+        notes = controller.ctl(command).err.splitlines()
+        warnings = [line for line in notes if re.search("^note:|stale|missing", line)]
+        assert sorted(site for line in warnings for site in find_sites(line)) == sorted(sites), (command, notes)
+        assert len(warnings) == len(sites), (command, notes)
+        age_count = sum(line.startswith("as of ") for line in notes)
+        assert age_count <= 1 if sites else age_count == 1, (command, notes)
+
+
+def assert_console_warns_about(fleet: Fleet, *sites: str) -> None:
+    for name in LIST_PAGES:
+        page = console_page(fleet, f"/domains/global/{name}").text
+        warnings = re.findall(r'<p class="(?:notice warn|alert)"[^>]*>(.*?)</p>', page, re.DOTALL)
+        assert find_sites(strip_tags(" ".join(warnings))) == set(sites), name
+        assert len(warnings) == bool(sites), name
+        assert ('id="stale-counts">' in page) == bool(sites), name
+    assert ("*" in console_page(fleet, "/menu-counts?domain=global").text) == bool(sites)
+    assert ("may be missing" in console_page(fleet, "/").text) == bool(sites)
+
+
+def test_only_overdue_and_disconnected_sites_cause_warnings(fleet: Fleet) -> None:
+    root, island = fleet.root, fleet.add_air_gapped_controller("island")
+    zone, metered, ship = map(fleet.add_controller, ("zone", "metered", "ship"))
+    root.ctl("set authority island --sync manual --sync-frequency 2h")
+    root.send_bundle(island)
+    for name, controller in (("n1", root), ("z1", zone), ("m1", metered), ("s1", ship), ("i1", island)):
+        fleet.add_node(name, controller)
+    island.send_bundle(root)
+    root.ctl("set authority metered --sync periodic --sync-frequency 2h")
+    root.ctl("set authority ship --sync opportunistic --sync-frequency 2h")
+    fleet.advance(seconds=20)
+    fleet.partition(ship)
+    fleet.partition(metered)
+    fleet.advance(seconds=20)
+    root.ctl("create policy global/sip --config app:port=1 --soak-time 1d --wave 'lab: id = n1' --yes")
+    fleet.advance(seconds=40)
+
+    assert_cli_warns_about(root)
+    assert_console_warns_about(fleet)
+    assert re.search(r"\ns1 +ship +was LIVE 1m ago ", root.ctl("get nodes").out)
+    assert root.node_ids("mode = LIVE") == ["n1", "z1"]
+    assert "On schedule: island (data from 1m ago), metered (data from 1m ago), ship (data from 1m ago)." in strip_tags(
+        console_page(fleet, "/domains/global/attention").text
+    )
+    assert console_page(fleet, "/menu-counts?domain=island").json() == {"nodes": "1"}
+    for path in (ROLLOUT_PAGE, "/nodes/s1"):
+        assert "notice warn" not in console_page(fleet, path).text
+    assert "Updating wave 1 of 2" in console_page(fleet, ROLLOUT_PAGE).text
+    status = root.ctl("rollout status global/sip")
+    assert "\nUpdating wave 1 of 2 " in status.out
+    assert "note:" not in status.err
+    assert "as of 1m ago (waiting for the next sync with global)\n" in ship.ctl("get policies --domain global").err
+    assert "May be stale" not in console_page(fleet, "/", at=ship).text
+
+    fleet.partition(zone)
+    fleet.advance(seconds=30)
+    assert_cli_warns_about(root, "zone")
+    assert_console_warns_about(fleet, "zone")
+    assert "note:" not in root.ctl("get nodes --domain island").err
+    assert "Not safe to advance yet" in console_page(fleet, ROLLOUT_PAGE).text
+    assert find_sites(root.ctl("rollout status global/sip").err) == {"zone"}
+
+    fleet.heal(zone)
+    fleet.clock.block(seconds=5 * 3600)
+    fleet.advance(seconds=2 * RECONNECT_TIME_S)
+    assert_cli_warns_about(root, "island", "metered", "ship")
+    assert_console_warns_about(fleet, "island", "metered", "ship")
+    assert "the sync with island is overdue (last sync 5h ago)" in root.ctl("get policies --domain island").err
+    assert "note: global is disconnected" in ship.ctl("get policies --domain global").err
+    assert not ship.api.GetSite(controller_pb2.GetSiteRequest()).between_syncs
+
+
+def test_the_bundles_page_lists_a_command_until_its_result_arrives(fleet: Fleet) -> None:
+    root, island = fleet.root, fleet.add_air_gapped_controller("island")
+    root.send_bundle(island)
+    fleet.add_node("i1", island)
+    fleet.add_node("n1").stop()
+    island.send_bundle(root)
+    root.ctl("command ping i1 n1")
+
+    def read_page() -> str:
+        return strip_tags(console_page(fleet, "/domains/global/bundles").text)
+
+    assert "island: 1 change waiting. Command ping has no result yet." in read_page()
+    assert "ping" in root.ctl("get commands --domain island --open").out
+
+    root.send_bundle(island)
+    assert "1 exported and not yet confirmed. Command ping has no result yet." in read_page()
+
+    fleet.advance(seconds=10)
+    island.send_bundle(root)
+    page = read_page()
+    assert "island: no changes waiting." in page
+    assert "Command ping" not in page
+
+
+def test_a_command_that_waits_for_a_bundle_raises_no_alert(fleet: Fleet) -> None:
+    island = fleet.add_air_gapped_controller("island")
+    fleet.root.send_bundle(island)
+    fleet.add_node("i1", island)
+    island.send_bundle(fleet.root)
+    command_id = fleet.root.ctl("command ping i1").out.split()[1]
+
+    assert '<p class="note">Waiting for' in console_page(fleet, f"/commands/{command_id}").text
