@@ -106,14 +106,15 @@ async def fetch_absences(client: AsyncClient, root: str = "", as_of_time: Timest
 
 
 def describe_problem(domain: domain_pb2.Domain) -> str:
-    """Says why a domain is among `Absences.unexpected`, such as "zone-1 is disconnected"."""
+    """Says why a domain is among `Absences.unexpected`, such as "zone-1 is out of sync"."""
     if domain.controller_revoked:
         return f"{domain.id} has a revoked controller"
     if domain.controller_mode in _CATCHING_UP_MODES:
         return f"{domain.id} is catching up"
     if domain.air_gap.overdue:
         return f"the sync with {domain.id} is overdue"
-    return f"{domain.id} is disconnected"
+    # The link may be up again, because data counts as current only once the whole route has been in sync for a while.
+    return f"{domain.id} is out of sync"
 
 
 def is_opportunistic(domain: domain_pb2.Domain) -> bool:

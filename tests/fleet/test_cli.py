@@ -267,8 +267,8 @@ def test_stale_response_lists_only_domains_that_the_user_can_read(fleet: Fleet) 
         fleet.add_air_gapped_controller(name)
     viewer = fleet.add_user("vera", "viewer", "east")
 
-    assert "(affects east, west)" in fleet.root.ctl("get policies").err
-    assert "(affects east)" in fleet.root.ctl("get policies", user=viewer).err
+    assert "sync with east, west)" in fleet.root.ctl("get policies").err
+    assert "sync with east)" in fleet.root.ctl("get policies", user=viewer).err
 
 
 def test_a_current_read_reveals_nothing_about_other_zones(fleet: Fleet) -> None:

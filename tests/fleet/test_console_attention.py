@@ -80,7 +80,7 @@ def test_the_empty_queue_of_a_partitioned_zone_is_not_an_all_clear(fleet: Fleet)
         for path in ("", "/attention"):
             page = read(path + query)
             assert "No known items." in page
-            assert "Items may be missing: zone is disconnected (last sync 2m ago)" in page
+            assert "Items may be missing: zone is out of sync (last sync 2m ago)" in page
 
     check_warnings("")
     assert "its data may be stale or missing" in fleet.root.ctl("get attention --domain zone").err

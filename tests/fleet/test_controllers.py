@@ -182,6 +182,6 @@ def test_staleness_warning_allows_for_a_link_that_has_just_reconnected(fleet: Fl
 
     [peer] = zone.api.ListPeers(controller_pb2.ListPeersRequest()).peers
     assert peer.state == controller_pb2.PEER_STATE_LIVE
-    assert "is down or has just reconnected" in zone.ctl("get policies --domain global").err
+    assert "global is out of sync" in zone.ctl("get policies --domain global").err
     fleet.advance(seconds=20)
     assert "may be stale" not in zone.ctl("get policies --domain global").err

@@ -137,7 +137,7 @@ def test_a_limit_that_the_zone_has_not_received_is_met_only_as_of_the_gauge_time
     for command in ("get nodes", "describe node edge", "get drift zone", "get compliance zone"):
         assert re.search(r"(IN_SPEC|COMPLIANT) \(gauges 3m old\)", root.ctl(command).out), command
     for path in ("/domains/zone/nodes", "/nodes/edge"):
-        assert re.search(r"in spec \(gauges .*3 ?m.* old\)", console_page(fleet, path).text), path
+        assert re.search(r"in spec</span> \(gauges .*3 ?m.* old\)", console_page(fleet, path).text), path
     assert root.node_ids("drift.state = UNKNOWN AND compliance = UNKNOWN") == ["edge"]
 
     fleet.heal(site.zone)
@@ -174,7 +174,7 @@ def test_a_limit_is_met_only_as_of_the_gauge_time_until_a_connected_zone_acknowl
         [listed_node] = root.api.ListNodes(ListNodesRequest(view=NODE_VIEW_BASIC)).nodes
         assert listed_node.drift.gauge_time == node.gauge_time
         assert "IN_SPEC (gauges " in root.ctl("get nodes").out
-        assert "in spec (gauges " in console_page(fleet, "/nodes/edge").text
+        assert "in spec</span> (gauges " in console_page(fleet, "/nodes/edge").text
         assert root.node_ids("drift.state = UNKNOWN AND compliance = UNKNOWN AND health = OK")
         assert (count_unknown(root), count_unknown(site.zone)) == ((1, 1), (0, 0))
         if restarts:

@@ -174,7 +174,7 @@ def test_wait_is_not_satisfied_by_last_known_values(fleet: Fleet) -> None:
 
     fleet.partition(zone)
     fleet.advance(seconds=15)
-    assert "unknown" in root.ctl("get node edge-7").out
+    assert "was LIVE" in root.ctl("get node edge-7").out
     assert "unknown" in root.ctl(for_node, code=ExitCode.TIMEOUT).err
     assert "unknown" in root.ctl(for_summary, code=ExitCode.TIMEOUT).err
     zone.ctl("create node unseen")

@@ -93,7 +93,7 @@ def test_only_overdue_and_disconnected_sites_cause_warnings(fleet: Fleet) -> Non
     assert_cli_warns_about(root, "island", "metered", "ship")
     assert_console_warns_about(fleet, "island", "metered", "ship")
     assert "the sync with island is overdue (last sync 5h ago)" in root.ctl("get policies --domain island").err
-    assert "note: global is disconnected" in ship.ctl("get policies --domain global").err
+    assert "note: global is out of sync" in ship.ctl("get policies --domain global").err
     assert not ship.api.GetSite(controller_pb2.GetSiteRequest()).between_syncs
 
 

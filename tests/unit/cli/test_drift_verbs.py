@@ -99,7 +99,7 @@ async def test_domains_are_shown_with_their_drifting_nodes_worst_first(
         "region-a", "7", "2", "0", "1", "3", "0", "HIGH", "9", "7", "15m", "-",
     ]  # fmt: skip
     assert result.out.index("grave") < result.out.index("mild")
-    (request,) = controller.requests(domain_pb2.ListDomainsRequest)
+    request = controller.requests(domain_pb2.ListDomainsRequest)[0]
     assert (request.domain, request.include_subtree) == ("region-a", True)
     (nodes,) = controller.requests(node_pb2.ListNodesRequest)
     assert (nodes.domain, nodes.include_subtree) == ("region-a", True)

@@ -70,7 +70,7 @@ async def test_the_tree_shows_each_vertex_once_and_edges_with_their_health(
     assert sum("nodes/n1" in line for line in lines) == 1
     (signaling,) = (line for line in lines if "signaling" in line)
     assert "DOWN (nodes/n2 is DISCONNECTED) nodes/n2" in signaling
-    assert any("nodes/n2" in line and "UNKNOWN" in line for line in lines)
+    assert any("nodes/n2" in line and "(last known)" in line for line in lines)
     assert "as of" in result.err
     (request,) = controller.requests(graph_pb2.GetGraphRequest)
     assert (request.root, request.depth) == ("domains/a1", 3)
@@ -167,7 +167,7 @@ async def test_a_watch_draws_the_graph_and_then_each_change(controller: Scripted
         "~ nodes/n1 → nodes/n2  signaling DOWN → OK",
         "- domains/a1 → nodes/n2  contains",
         "- nodes/n1 → nodes/n2  signaling",
-        "- nodes/n2  RELAY  UNKNOWN",
+        "- nodes/n2  RELAY  (last known)",
     ]
     asked = controller.requests(graph_pb2.WatchGraphRequest)
     assert [(request.root, request.resume_token) for request in asked] == [

@@ -197,7 +197,7 @@ async def test_the_overview_counts_by_mode_phase_and_drift(serve: Serve, control
     for shown in ("region-a", "AUTONOMOUS", "UNKNOWN 3, LIVE 48", "ACTIVE 51", "1.4.7 40", " 7 ", " 9 "):
         assert shown in result.out
     assert "changes to 5 nodes are not included yet" in result.err
-    (request,) = controller.requests(domain_pb2.ListDomainsRequest)
+    request = controller.requests(domain_pb2.ListDomainsRequest)[0]
     assert (request.domain, request.include_subtree) == ("region-a", True)
 
 

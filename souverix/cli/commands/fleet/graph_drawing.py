@@ -8,7 +8,7 @@ from rich.text import Text
 from rich.tree import Tree
 
 from souverix.cli.output.output import escape_unprintable, styled
-from souverix.cli.results import age, build_status_cell
+from souverix.cli.results import build_status_cell
 from souverix.formatting import enum_field_name, format_count
 from souverix.v1 import graph_pb2
 
@@ -31,7 +31,7 @@ def vertex_labels(vertex: graph_pb2.Vertex) -> list[str]:
     domain_kind = enum_field_name(vertex, "domain_kind")
     parts = [domain_kind or enum_field_name(vertex, "kind"), enum_field_name(vertex, "mode")]
     if vertex.HasField("unreachable_since_time"):
-        parts.append(f"as of {age(vertex, 'unreachable_since_time')} ago")
+        parts.append("(last known)")
     health = enum_field_name(vertex, "runtime_health")
     if health not in ("", "OK", *parts):
         parts.append(health)
