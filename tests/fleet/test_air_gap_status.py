@@ -116,7 +116,7 @@ def test_last_known_values_are_labelled_and_not_counted_as_live(fleet: Fleet, is
     assert "This is not an outage" in outages_page
     assert "outage is ongoing" not in outages_page
     assert "manual air-gapped lag" in page_text(fleet, "/domains/global")
-    assert "air-gapped" in page_text(fleet, "/domains/global/policies")
+    assert "On schedule: island (data from 1m ago)" in page_text(fleet, "/domains/global/policies")
 
 
 def test_it_is_an_outage_only_while_the_sync_is_overdue(fleet: Fleet) -> None:

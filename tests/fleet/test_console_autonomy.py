@@ -41,11 +41,11 @@ def test_both_sides_show_a_partitioned_zone_as_autonomous(fleet: Fleet) -> None:
         assert "Expected return unknown" in page
         assert "may set versions" in page
     assert 'class="alert"' not in console_page(fleet, "/domains/zone").text
-    for path in ("/domains/global", "/domains/global/policies"):
-        assert "? unknown unreachable for" in visible_text(console_page(fleet, path, at=zone))
+    assert "? unknown unreachable for" in visible_text(console_page(fleet, "/domains/global", at=zone))
+    assert "global is out of sync" in visible_text(console_page(fleet, "/domains/global/policies", at=zone))
     nodes = console_page(fleet, "/domains/zone/nodes?filter=last_known_mode=LIVE")
     assert "n1 was ● live 2m ago" in visible_text(nodes)
-    assert "sign mode-live" not in nodes.text
+    assert re.findall(r"sign mode-live[^\"]*", nodes.text) == ["sign mode-live muted"]
 
     fleet.heal(zone)
     fleet.advance(seconds=70)

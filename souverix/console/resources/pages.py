@@ -30,7 +30,6 @@ from souverix.console.resources.actions import build_resource_action
 from souverix.console.resources.editing import flatten_config
 from souverix.console.view import PageView
 from souverix.formatting import normalize_numbers
-from souverix.v1 import controller_pb2
 
 #: The API sorts by name. Lists up to this length are fetched in full, so that the console can sort them by relevance.
 MAX_SORTED = 2000
@@ -120,7 +119,6 @@ async def _show_list(client: AsyncClient, kind_name: str, domain: str, query: Ma
             "create": await _load_buttons(client, kind_name, ["create"], domain, {domain}),
             "buttons": await _load_buttons(client, kind_name, ["edit", "delete"], domain, listed_domains),
             "resource_domain": _resource_domain,
-            "site": await client.call(controller_pb2.GetSiteRequest()),
             "absences": await load_absences(client, domain),
             "ancestors": ancestor_denials,
             "inherited": [
@@ -170,7 +168,6 @@ async def _show_details(client: AsyncClient, kind_name: str, domain: str, name: 
         "declared": _get_field_rows(resource.spec) if hasattr(resource, "spec") else [],
         "state": _get_field_rows(resource, *_HIDDEN_FIELDS),
         "buttons": await _load_buttons(client, kind_name, ["edit", "delete"], domain, {domain}),
-        "site": await client.call(controller_pb2.GetSiteRequest()),
         "absences": (await load_absences(client, domain)).only(domain),
     }
     title = display.short_name(name) if kind.names.endswith("*") else _kind_title(kind_name)
