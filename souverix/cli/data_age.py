@@ -105,7 +105,8 @@ class DataAgeReporter:
     def _find_queried_absences(self) -> Absences:
         """Returns the absences in the domains of the last request, if it asked for the latest data of whole domains."""
         query = self._last_query
-        if not hasattr(query, "include_subtree") or getattr(query, "node", "") or self._client.context.current:
+        node_id = getattr(query, "node", "")
+        if node_id or not hasattr(query, "include_subtree") or self._client.context.current:
             return Absences()
         if hasattr(query, "as_of_time") and query.HasField("as_of_time"):
             return Absences()

@@ -75,7 +75,8 @@ def find_absences(domains: Sequence[domain_pb2.Domain], root: str = "", now_s: f
     A domain is omitted if its parent already explains its absence. `domains` must list parents before children.
     """
     opportunistic = list(filter(is_opportunistic, domains))
-    on_schedule, unexpected = [], []
+    on_schedule: list[domain_pb2.Domain] = []
+    unexpected: list[domain_pb2.Domain] = []
     verdicts: dict[str, bool] = {}
     for domain in filter(_is_unreachable, domains):
         parent_verdict = verdicts.get(domain.parent)
