@@ -46,9 +46,11 @@ LISTENER_OPTIONS = tuple(
     {
         **_COMMON_OPTIONS,
         "grpc.server_handshake_timeout_ms": int(CONNECT_TIMEOUT_S * 1000),
-        # Clients ping after as little as 10 s of inactivity. gRPC's default minimum of five minutes would disconnect
-        # them.
+        # Clients ping after as little as 10 s of inactivity. By default, gRPC allows one ping every five minutes during
+        # an RPC, and one every two hours otherwise. The third ping that arrives too early closes the connection.
         "grpc.http2.min_ping_interval_without_data_ms": 5_000,
+        "grpc.keepalive_permit_without_calls": 1,
+        "grpc.http2.max_ping_strikes": 2,
     }.items()
 )
 
