@@ -36,6 +36,11 @@ class Client:
         run_blocking(self._calls.close())
 
     @property
+    def address(self) -> str:
+        """See `AsyncClient.address`."""
+        return self._calls.address
+
+    @property
     def handshake_s(self) -> float:
         """See `AsyncClient.handshake_s`."""
         return self._calls.handshake_s

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import stat
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,10 +15,12 @@ import tomlkit
 from souverix.cli.global_options import complete_context, format_option
 from souverix.cli.output.table import Key, Minor, Wide
 from souverix.cli.session import Session, Verbs
-from souverix.client import Context
+from souverix.client import ApiError, Context
 from souverix.client.contexts import ContextsFile, get_active_context_name
 from souverix.client.errors import BadInput
+from souverix.client.pin_files import find_context_pins
 from souverix.files import write_durably
+from souverix.v1 import access_pb2, controller_pb2
 
 #: The context fields that contain file paths.
 _PATH_FIELDS = ("tls", "cert", "key", "ca", "token_file")
@@ -77,6 +80,70 @@ def current_context(session: Session) -> None:
     _print_result(session, name, name)
 
 
+@group.command("env")
+def env(session: Session) -> None:
+    """Print shell commands that export a context's settings for grpcurl and other gRPC clients.
+
+    ADDR is the controller's address, CERTS is the directory with identity.pem and roots.pem, and SERVER_NAME is the
+    name to verify in the controller's certificate. A variable that does not apply to the context is empty.
+
+    If the context has several addresses, the command connects to find the leader. If the context has no server name,
+    the command connects to read the name from the verified certificate.
+
+    \b
+    eval "$(souverixctl config env)"
+    eval "$(souverixctl config env --context region-a)"
+    """
+    context = session.context
+    addresses, uses_tls = context.addresses(), context.credentials() is not None
+    server_name = (context.server_name or _fetch_server_name(session)) if uses_tls else ""
+    variables = {
+        "ADDR": _find_leader_address(session) if len(addresses) > 1 else addresses[0],
+        "CERTS": os.path.abspath(context.tls) if context.tls else "",
+        "SERVER_NAME": server_name,
+    }
+    if not context.tls:
+        session.output.warn(_explain_missing_directory(context))
+    if not session.output.is_table:
+        session.output.document(variables)
+        return
+    for name, value in variables.items():
+        # `Output.line` would escape unprintable characters, which changes the value.
+        click.echo(f"export {name}={shlex.quote(value)}")
+
+
+def _fetch_server_name(session: Session) -> str:
+    """Connects, and returns the name of the domain that the context is pinned to. Raises `ApiError`."""
+    session.connection.call(access_pb2.WhoAmIRequest())
+    pin_file, server = find_context_pins(session.context)
+    return pin_file.read().anchors[server].server_name
+
+
+def _find_leader_address(session: Session) -> str:
+    """Returns the leader's address. If that is unknown, warns and returns the last replica that accepted a connection.
+
+    A failure is not fatal, because a controller without a leader is a reason to inspect its replicas.
+    """
+    try:
+        session.connection.call(controller_pb2.ListControllersRequest())  # Standbys reject this read.
+    except ApiError as error:
+        session.output.warn(f"failed to find the leader, so ADDR may be a standby or unreachable: {error.message}")
+    return session.connection.address
+
+
+def _explain_missing_directory(context: Context) -> str:
+    """Returns the grpcurl options that replace CERTS for a context without a TLS directory."""
+    if not context.ca:
+        return "CERTS and SERVER_NAME are empty, because the context does not use TLS; run grpcurl with -plaintext"
+    options = ["-cacert", context.ca]
+    if context.cert:
+        options += ["-cert", context.cert, "-key", context.key]
+    hint = f"run grpcurl with {shlex.join(options)}"
+    if context.token_file:
+        hint += f", and send the token in {context.token_file} in the authorization header"
+    return f"CERTS is empty, because the context has no TLS directory; {hint}"
+
+
 @group.command("use-context")
 @_context_argument
 def use_context(session: Session, name: str) -> None:
@@ -105,7 +172,8 @@ def set_context(session: Session, name: str) -> None:
     --timeout and --current. Pass an empty value to remove a field.
 
     \b
-    souverixctl config set-context region-a --server c1.region-a.example:7400 --tls ~/keys
+    souverixctl config set-context region-a --server c1.region-a.example:7443 \\
+        --server-name region-a.global.fleet.example --tls ~/keys
     """
     changes = session.context_fields
     if not name or not changes:
