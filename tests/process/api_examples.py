@@ -1,36 +1,84 @@
-"""Runs the programs in client/examples against a controller with mTLS and RBAC."""
+"""Runs the API guide's examples against a controller that is installed as the deployment guide describes."""
 
 from __future__ import annotations
 
 import os
 import shutil
 import subprocess
-from collections.abc import Iterator
+import sys
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 
+from souverix.trust.certificates import to_pem
+from souverix.v1 import node_pb2
 from tests.process.ctl import Ctl
 from tests.process.updated_nodes import TOP
 from tools.docs.sources import ROOT
 from tools.lab.federation import LocalFederation
 from tools.lab.processes import TOOLS
-from tools.lab.tunnels import wait_for_node
-from tools.lab.waiting import DEADLINE_S
+from tools.lab.waiting import DEADLINE_S, wait_until
 
+#: The `--host` of the controllers. Unlike an IP address, a DNS name is not included in their certificates.
+HOST = "localhost"
 NODE = "edge-7"
+PATH = os.pathsep.join([str(Path(sys.executable).parent), str(TOOLS / "bin"), os.environ["PATH"]])
+
+
+@dataclass(frozen=True)
+class ExampleUsers:
+    """The output of `souverixctl config env` for the users of one controller."""
+
+    operator: Mapping[str, str]
+    viewer: Mapping[str, str]
+    #: The operator, with only the domain's own CA in `roots.pem`, as recommended after a theft.
+    pinned_operator: Mapping[str, str]
 
 
 @contextmanager
-def example_federation(directory: Path) -> Iterator[LocalFederation]:
-    """Runs a controller and a node. Alice is an operator, and Bob is a viewer."""
-    with LocalFederation(directory, [TOP]) as federation:
+def run_example_controller(directory: Path) -> Iterator[ExampleUsers]:
+    """Runs a controller and a node. Alice is the operator, and Bob is the viewer."""
+    with LocalFederation(directory, [TOP], advertised_host=HOST) as federation:
         federation.start_all()
-        federation.start_agent("global", NODE)
-        ctl = Ctl.at(federation, "global")
-        for user, role in (("alice", "operator"), ("bob", "viewer")):
-            ctl("create", "role-binding", "global", f"--role={role}", f"--member=user:{user}")
-        wait_for_node(federation, NODE)
-        yield federation
+        start_node(federation, "global")
+        operator, viewer = (
+            Ctl("", SOUVERIX_CONTEXTS=str(sign_in(federation, user, role)))("config", "env", "-o", "json").json
+            for user, role in (("alice", "operator"), ("bob", "viewer"))
+        )
+        pinned = directory / "pinned"
+        pinned.mkdir()
+        (pinned / "identity.pem").symlink_to(Path(operator["CERTS"], "identity.pem"))
+        (pinned / "roots.pem").write_bytes(to_pem([federation.certificates.issuer("global").certificate]))
+        yield ExampleUsers(operator, viewer, operator | {"CERTS": str(pinned)})
+
+
+def start_node(federation: LocalFederation, domain: str) -> None:
+    """Starts `NODE`, and waits until the root knows that it is connected."""
+    federation.start_agent(domain, NODE)
+    with federation.client("global") as root:
+        wait_until(lambda: root.call(node_pb2.ListNodesRequest(filter="mode = LIVE")).nodes, NODE)
+
+
+def sign_in(federation: LocalFederation, user: str, *roles: str) -> Path:
+    """Grants roles in the root domain, runs `souverixctl auth join`, and returns the user's contexts file."""
+    admin, home = Ctl.at(federation, "global"), federation.directory / user
+    home.mkdir()
+    for role in roles:
+        admin("create", "role-binding", "global", f"--role={role}", f"--member=user:{user}")
+    admin("create", "token", "global", f"--user={user}", f"--out={home / 'token'}")
+    Ctl("", SOUVERIX_CONTEXTS=str(home / "contexts.toml"))("auth", "join", f"--from-file={home / 'token'}")
+    return home / "contexts.toml"
+
+
+def run_shell(commands: str, home: Path, **variables: str) -> str:
+    """Runs commands that must succeed, and returns their standard output."""
+    environment = {"PATH": PATH, "HOME": str(home), **variables}
+    result = subprocess.run(
+        ["sh", "-euc", commands], cwd=home, env=environment, capture_output=True, text=True, timeout=2 * DEADLINE_S
+    )
+    assert result.returncode == 0, f"{commands}\n{result.stdout}{result.stderr}"
+    return result.stdout
 
 
 def copy_sources(directory: Path) -> None:
@@ -42,23 +90,18 @@ def copy_sources(directory: Path) -> None:
         shutil.copy(ROOT / name, directory)
 
 
-def check_example(federation: LocalFederation, *command: str | Path) -> None:
+def check_example(users: ExampleUsers, *command: str | Path) -> None:
     """Checks that an example prints the ping's result for an operator, and fails for a viewer."""
 
-    def run_as(user: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(
-            [*command, federation.address("global"), federation.context("global", user).tls, NODE],
-            env={**os.environ, "PATH": f"{TOOLS / 'bin'}{os.pathsep}{os.environ['PATH']}"},
-            capture_output=True,
-            text=True,
-            timeout=DEADLINE_S,
-        )
+    def run_with(variables: Mapping[str, str]) -> subprocess.CompletedProcess[str]:
+        environment = {**os.environ, "PATH": PATH, **variables}
+        return subprocess.run([*command, NODE], env=environment, capture_output=True, text=True, timeout=DEADLINE_S)
 
-    allowed = run_as("alice")
-    assert allowed.returncode == 0, allowed.stderr
-    assert NODE in allowed.stdout
-    assert "DELIVERY_STATE_SUCCEEDED" in allowed.stdout
+    for allowed in map(run_with, (users.operator, users.pinned_operator)):
+        assert allowed.returncode == 0, allowed.stderr
+        assert NODE in allowed.stdout
+        assert "DELIVERY_STATE_SUCCEEDED" in allowed.stdout
 
-    denied = run_as("bob")
+    denied = run_with(users.viewer)
     assert denied.returncode != 0
     assert "user:bob" in denied.stderr

@@ -45,7 +45,7 @@ class Ctl:
         context = federation.context(domain, user, of)
         defaults = {"SOUVERIX_PRINCIPAL": context.principal, "SOUVERIX_TIMEOUT": f"{DEADLINE_S:.0f}s"}
         if context.tls:
-            defaults["SOUVERIX_TLS"] = context.tls
+            defaults |= {"SOUVERIX_TLS": context.tls, "SOUVERIX_SERVER_NAME": context.server_name}
         return cls(context.server, **defaults | environment)
 
     def __call__(self, *arguments: str | Path, code: int = 0) -> CtlOutput:

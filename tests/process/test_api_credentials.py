@@ -20,6 +20,7 @@ from souverix.trust.ca import issue_time
 from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
 from souverix.v1.policy_pb2 import WatchPoliciesRequest
+from tests.process.api_examples import HOST, run_shell
 from tests.process.ctl import Ctl
 from tests.process.updated_nodes import TOP
 from tests.support.fakes.tokens import AUDIENCE, ISSUER, Provider
@@ -42,25 +43,18 @@ class Deployment:
     provider: Provider
     user_address: str
     roots: Path
+    server_name: str
 
     def run_as_admin(self, commands: str, home: Path) -> None:
         context = self.federation.context("global")
-        run_shell(commands, home, SOUVERIX_SERVER=context.server, SOUVERIX_TLS=context.tls)
-
-
-def run_shell(commands: str, home: Path, **variables: str) -> str:
-    """Runs commands that must succeed, and returns their standard output."""
-    path = f"{Path(sys.executable).parent}:{TOOLS / 'bin'}:{os.environ['PATH']}"
-    environment = {"PATH": path, "HOME": str(home), **variables}
-    return subprocess.check_output(
-        ["sh", "-euc", commands], cwd=home, env=environment, text=True, timeout=2 * DEADLINE_S
-    )
+        settings = {"SERVER": context.server, "SERVER_NAME": context.server_name, "TLS": context.tls}
+        run_shell(commands, home, **{f"SOUVERIX_{name}": value for name, value in settings.items()})
 
 
 @pytest.fixture(scope="module")
 def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
     directory, provider = tmp_path_factory.mktemp("federation"), Provider()
-    with LocalFederation(directory, [TOP]) as federation:
+    with LocalFederation(directory, [TOP], advertised_host=HOST) as federation:
         user_address = f"127.0.0.1:{free_port()}"
         federation.configure(
             "global",
@@ -72,7 +66,7 @@ def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]
         members = ("--member=user:watcher", "--member=oidc:watcher@corp")
         Ctl.at(federation, "global")("create", "role-binding", "global", "--role=viewer", *members)
         roots = Path(federation.context("global").tls, "roots.pem")
-        yield Deployment(federation, provider, user_address, roots)
+        yield Deployment(federation, provider, user_address, roots, federation.certificates.server_name("global"))
 
 
 @pytest.mark.usefixtures("grpcurl_binary")
@@ -82,9 +76,11 @@ def test_guide_obtains_and_renews_a_certificate(deployment: Deployment, tmp_path
     daily_job = read_shell_blocks("use/api.md#credentials-for-a-ci-job")[0]
     (tmp_path / "client").symlink_to(ROOT / "client")
     deployment.run_as_admin(create_user, tmp_path)
-    *_, contexts, tls = run_shell(join + "echo $SOUVERIX_CONTEXTS $CERTS", tmp_path).split()
-    address, files = deployment.federation.address("global"), TrustFiles.in_directory(Path(tls))
-    variables = {"SOUVERIX_CONTEXTS": contexts, "CERTS": tls, "ADDR": address}
+    names = ("SOUVERIX_CONTEXTS", "ADDR", "CERTS", "SERVER_NAME")
+    values = run_shell(f"{join}printenv {' '.join(names)}", tmp_path).splitlines()[-len(names) :]
+    variables = dict(zip(names, values, strict=True))
+    tls = variables["CERTS"]
+    files = TrustFiles.in_directory(Path(tls))
     leaf = files.read().leaf
     assert leaf.not_valid_after_utc - issue_time(leaf) == timedelta(days=7)
 
@@ -112,8 +108,9 @@ def test_guide_authenticates_an_ephemeral_job(deployment: Deployment, tmp_path: 
     deployment.run_as_admin(grant_role, tmp_path)
     shutil.copy(deployment.roots, tmp_path)
     token = deployment.provider.token("pipeline")
+    variables = {"ADDR": deployment.user_address, "CERTS": str(tmp_path), "SERVER_NAME": deployment.server_name}
 
-    output = run_shell(job, tmp_path, ID_TOKEN=token, USER_ADDR=deployment.user_address)
+    output = run_shell(job, tmp_path, ID_TOKEN=token, **variables)
 
     assert "oidc:pipeline@corp" in output
 
@@ -121,9 +118,10 @@ def test_guide_authenticates_an_ephemeral_job(deployment: Deployment, tmp_path: 
 def test_blocking_watch_outlives_its_certificate(deployment: Deployment) -> None:
     federation, notes = deployment.federation, list[str]()
     tls = federation.certificates.issue("global", Kind.USER, "watcher", lifetime=SHORT_LIFETIME)
+    context = Context(server=federation.server("global"), server_name=deployment.server_name, tls=str(tls))
     other_threads = set(threading.enumerate())
 
-    with Client(Context(server=federation.server("global"), tls=str(tls)), notes.append) as client:
+    with Client(context, notes.append) as client:
         replies = client.watch(WatchPoliciesRequest(domain="global"), 2 * DEADLINE_S)
         assert any("renewed credentials" in "".join(notes) for _ in replies)
         (renewal,) = (
@@ -137,7 +135,12 @@ def test_blocking_watch_outlives_its_token(deployment: Deployment, tmp_path: Pat
     file, notes = tmp_path / "token", list[str]()
     file.touch(0o600)
     file.write_text(deployment.provider.token("watcher", lifetime=SHORT_LIFETIME))
-    context = Context(server=deployment.user_address, ca=str(deployment.roots), token_file=str(file))
+    context = Context(
+        server=deployment.user_address,
+        server_name=deployment.server_name,
+        ca=str(deployment.roots),
+        token_file=str(file),
+    )
 
     with Client(context, notes.append) as client:
         replies = client.watch(WatchPoliciesRequest(domain="global"), 2 * DEADLINE_S)

@@ -10,32 +10,29 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import find_program
-from tests.process.api_examples import check_example, copy_sources, example_federation
+from tests.process.api_examples import ExampleUsers, check_example, copy_sources, run_example_controller
 from tools.docs.sources import ROOT
-from tools.lab.federation import LocalFederation
 
 EXAMPLES = ROOT / "client" / "examples"
 
 
 @pytest.fixture(scope="module")
-def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalFederation]:
-    with example_federation(tmp_path_factory.mktemp("federation")) as federation:
-        yield federation
+def users(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ExampleUsers]:
+    with run_example_controller(tmp_path_factory.mktemp("federation")) as users:
+        yield users
 
 
 @pytest.mark.usefixtures("grpcurl_binary")
-def test_grpcurl_example(federation: LocalFederation) -> None:
-    check_example(federation, EXAMPLES / "grpcurl" / "ping.sh")
+def test_grpcurl_example(users: ExampleUsers) -> None:
+    check_example(users, EXAMPLES / "grpcurl" / "ping.sh")
 
 
-def test_python_example(federation: LocalFederation) -> None:
-    check_example(federation, sys.executable, EXAMPLES / "python" / "ping.py")
+def test_python_example(users: ExampleUsers) -> None:
+    check_example(users, sys.executable, EXAMPLES / "python" / "ping.py")
 
 
 @pytest.mark.timeout(900)  # With an empty cache, Go compiles gRPC and both plugins.
-def test_go_example_with_the_output_of_buf_generate(
-    federation: LocalFederation, buf_binary: Path, tmp_path: Path
-) -> None:
+def test_go_example_with_the_output_of_buf_generate(users: ExampleUsers, buf_binary: Path, tmp_path: Path) -> None:
     go = (find_program("go"), "-C", tmp_path / "client")
     copy_sources(tmp_path)
 
@@ -43,4 +40,4 @@ def test_go_example_with_the_output_of_buf_generate(
     # With -trimpath, the build cache does not depend on the temporary directory.
     subprocess.run([*go, "build", "-trimpath", "-o", "ping", "./examples/go"], check=True)
 
-    check_example(federation, tmp_path / "client" / "ping")
+    check_example(users, tmp_path / "client" / "ping")

@@ -32,10 +32,9 @@ def join_zone(federation: LocalFederation, token: str) -> None:
 
 def test_doctor_finds_no_problem_on_hosts_that_joined_by_dns_name(tmp_path: Path) -> None:
     plan = DomainPlan("global", kind="global", level="global", log="sqlite")
-    with LocalFederation(tmp_path, [plan]) as federation:
-        federation.advertised_host = "localhost"
+    with LocalFederation(tmp_path, [plan], advertised_host="localhost") as federation:
         federation.start_all()
-        ctl = Ctl.at(federation, "global", SOUVERIX_SERVER_NAME=federation.certificates.server_name("global"))
+        ctl = Ctl.at(federation, "global")
         join_zone(federation, create_token(ctl, "global", "--child=zone"))
         token = create_token(ctl, "zone", "--node=edge-1")
         node, settings = [sys.executable, "-m", "souverix.node.main"], f"--config={tmp_path / 'node.toml'}"

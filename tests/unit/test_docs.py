@@ -106,6 +106,23 @@ def test_documented_commands_exist() -> None:
             assert find_unknown_word(PROGRAMS[program], words[1:]) is None, line
 
 
+def test_documented_tls_connections_set_the_server_name() -> None:
+    """A controller's certificate does not include its host's DNS name, although it includes the demo's IP address."""
+    scripts = (path.read_text().replace("\\\n", " ") for path in ROOT.glob("client/examples/*/*.sh"))
+    lines = [*itertools.chain.from_iterable(map(shell_lines, WRITTEN)), *"\n".join(scripts).splitlines()]
+    grpcurl_lines = [line for line in lines if re.search(r"\bgrpcurl .*-cacert\b", line)]
+    ctl_lines = [line for line in lines if re.search(r"\bsouverixctl .*--server \S+\.example:", line)]
+    blocks = [block for page in WRITTEN for block in re.findall(r"(?s)```toml\n(.*?)```", page.read_text())]
+    contexts = [block for block in blocks if re.search(r"(?m)^ *(server|addresses) = .*\.example:", block)]
+    assert grpcurl_lines
+    assert ctl_lines
+    assert contexts
+
+    assert [line for line in grpcurl_lines if not re.search(r'-servername "?\$SERVER_NAME', line)] == []
+    assert [line for line in ctl_lines if "--server-name " not in line] == []
+    assert [block for block in contexts if "server_name = " not in block] == []
+
+
 def test_the_production_guide_leads_to_the_first_node_in_six_commands() -> None:
     """Counts every command after package installation, including each command in a pipeline."""
     page = "deploy/controllers.md"

@@ -24,6 +24,7 @@ import grpc
 from controller.pki.key_store import KeyStore
 from souverix.client import Client, Context
 from souverix.pkcs11.keys import read_ca_key
+from souverix.settings.addresses import is_ip_address
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import read_ca
 from souverix.trust.identity import Kind
@@ -410,6 +411,8 @@ class LocalFederation(LocalLayout):
         of = of or (domain if self.plan(domain).air_gapped else self.plans[0].domain)
         return Context(
             server=self.server(domain),
+            # A certificate includes the advertised host only if that is an IP address.
+            server_name="" if is_ip_address(self.advertised_host) else self.certificates.server_name(domain),
             principal=f"user:{user}",
             tls=str(self.certificates.leaf(of, Kind.USER, user)) if self.secured else "",
             auto_renew=False,  # The lab issues and replaces these certificates itself.

@@ -1,4 +1,4 @@
-// Ping pings a node and watches the result.
+// Ping pings a node and watches the result. "souverixctl config env" prints the environment variables.
 package main
 
 import (
@@ -17,15 +17,16 @@ import (
 )
 
 func main() {
-	if len(os.Args) != 4 {
-		log.Fatal("usage: ping ADDRESS TLS_DIR NODE")
+	address, certs, serverName := os.Getenv("ADDR"), os.Getenv("CERTS"), os.Getenv("SERVER_NAME")
+	if len(os.Args) != 2 || address == "" || certs == "" || serverName == "" {
+		log.Fatal("usage: ADDR=... CERTS=... SERVER_NAME=... ping NODE")
 	}
-	address, dir, node := os.Args[1], os.Args[2], os.Args[3]
+	node := os.Args[1]
 
-	identity := must(tls.LoadX509KeyPair(dir+"/identity.pem", dir+"/identity.pem"))
+	identity := must(tls.LoadX509KeyPair(certs+"/identity.pem", certs+"/identity.pem"))
 	roots := x509.NewCertPool()
-	roots.AppendCertsFromPEM(must(os.ReadFile(dir + "/roots.pem")))
-	mtls := credentials.NewTLS(&tls.Config{Certificates: []tls.Certificate{identity}, RootCAs: roots})
+	roots.AppendCertsFromPEM(must(os.ReadFile(certs + "/roots.pem")))
+	mtls := credentials.NewTLS(&tls.Config{ServerName: serverName, RootCAs: roots, Certificates: []tls.Certificate{identity}})
 	conn := must(grpc.NewClient(address, grpc.WithTransportCredentials(mtls)))
 	defer conn.Close()
 

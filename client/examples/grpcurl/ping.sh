@@ -1,11 +1,12 @@
 #!/bin/sh
-# Pings a node and watches the result. Usage: ping.sh ADDRESS TLS_DIR NODE
+# Pings a node and watches the result. Usage: eval "$(souverixctl config env)"; ping.sh NODE
 set -eu
-address=$1 tls=$2 node=$3
+: "${ADDR:?}" "${CERTS:?}" "${SERVER_NAME:?}"
+node=${1:?usage: ping.sh NODE}
 
 call() {
-    grpcurl -cacert "$tls/roots.pem" -cert "$tls/identity.pem" -key "$tls/identity.pem" \
-        -d "$2" "$address" "souverix.v1.CommandService/$1"
+    grpcurl -servername "$SERVER_NAME" -cacert "$CERTS/roots.pem" \
+        -cert "$CERTS/identity.pem" -key "$CERTS/identity.pem" -d "$2" "$ADDR" "souverix.v1.CommandService/$1"
 }
 
 issued=$(call IssueCommand '{"targets": {"nodes": ["'"$node"'"]}, "action": {"ping": {}}}')

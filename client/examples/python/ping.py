@@ -1,15 +1,17 @@
-"""Pings a node and watches the result."""
+"""Pings a node and watches the result. `souverixctl config env` prints the environment variables."""
 
+import os
 import sys
 
 from souverix.client import Client, Context
 from souverix.v1.command_pb2 import DeliveryState, IssueCommandRequest, WatchDeliveriesRequest
 
-if len(sys.argv) != 4:
-    sys.exit("usage: ping.py ADDRESS TLS_DIR NODE")
-address, tls, node = sys.argv[1:]
+address, certs, server_name = (os.environ.get(name, "") for name in ("ADDR", "CERTS", "SERVER_NAME"))
+if len(sys.argv) != 2 or not (address and certs and server_name):
+    sys.exit("usage: ADDR=... CERTS=... SERVER_NAME=... ping.py NODE")
+node = sys.argv[1]
 
-with Client(Context(server=address, tls=tls)) as client:
+with Client(Context(server=address, tls=certs, server_name=server_name)) as client:
     issued = client.call(IssueCommandRequest(targets={"nodes": [node]}, action={"ping": {}}))
 
     # The stream ends when the command has finished on every target.

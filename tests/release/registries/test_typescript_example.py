@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 from tests.conftest import find_program
-from tests.process.api_examples import check_example, copy_sources, example_federation
+from tests.process.api_examples import check_example, copy_sources, run_example_controller
 
 
 def test_typescript_example(buf_binary: Path, tmp_path: Path) -> None:
@@ -17,5 +17,5 @@ def test_typescript_example(buf_binary: Path, tmp_path: Path) -> None:
     subprocess.run([find_program("npm"), *install], cwd=example, check=True)
     subprocess.run([buf_binary, "generate"], cwd=example, check=True)
 
-    with example_federation(tmp_path / "federation") as federation:
-        check_example(federation, example / "node_modules/.bin/tsx", example / "ping.ts")
+    with run_example_controller(tmp_path / "federation") as users:
+        check_example(users, example / "node_modules/.bin/tsx", example / "ping.ts")
