@@ -91,8 +91,8 @@ def env(session: Session) -> None:
     the command connects to read the name from the verified certificate.
 
     \b
+    souverixctl config env --context region-a
     eval "$(souverixctl config env)"
-    eval "$(souverixctl config env --context region-a)"
     """
     context = session.context
     addresses, uses_tls = context.addresses(), context.credentials() is not None
@@ -172,8 +172,7 @@ def set_context(session: Session, name: str) -> None:
     --timeout and --current. Pass an empty value to remove a field.
 
     \b
-    souverixctl config set-context region-a --server c1.region-a.example:7443 \\
-        --server-name region-a.global.fleet.example --tls ~/keys
+    souverixctl config set-context global --server hq.fleet.example:7443 --server-name global.fleet.example --tls keys
     """
     changes = session.context_fields
     if not name or not changes:
