@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import shutil
-import subprocess
-import sys
 import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -28,7 +25,6 @@ from tests.support.processes.operator_shell import read_shell_blocks
 from tests.support.processes.starter import free_port
 from tools.docs.sources import ROOT
 from tools.lab.federation import LocalFederation
-from tools.lab.processes import TOOLS
 from tools.lab.waiting import DEADLINE_S, wait_until
 
 #: Leaves several seconds for a renewal on a loaded machine.

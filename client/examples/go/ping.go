@@ -26,8 +26,8 @@ func main() {
 	identity := must(tls.LoadX509KeyPair(certs+"/identity.pem", certs+"/identity.pem"))
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(must(os.ReadFile(certs + "/roots.pem")))
-	mtls := credentials.NewTLS(&tls.Config{ServerName: serverName, RootCAs: roots, Certificates: []tls.Certificate{identity}})
-	conn := must(grpc.NewClient(address, grpc.WithTransportCredentials(mtls)))
+	config := &tls.Config{ServerName: serverName, RootCAs: roots, Certificates: []tls.Certificate{identity}}
+	conn := must(grpc.NewClient(address, grpc.WithTransportCredentials(credentials.NewTLS(config))))
 	defer conn.Close()
 
 	ctx := context.Background()
