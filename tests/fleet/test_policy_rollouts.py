@@ -419,7 +419,7 @@ def test_an_unstaged_policy_is_renamed_in_one_apply_unless_the_creation_fails(
     repository.ctl("label policy global/taken souverix/owner=others")
 
     repository.replace("global/sip", "global/taken")
-    assert "waiting to prune" in repository.apply(ExitCode.FAILED).err
+    assert "global/sip: not pruned, because another change is refused" in repository.apply(ExitCode.FAILED).err
     repository.replace("global/taken", "global/registrar")
     assert "2 changes applied" in repository.apply().err
     assert repository.diff(ExitCode.OK) == ""
