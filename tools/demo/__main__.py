@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shlex
 import shutil
 import signal
 import tempfile
@@ -19,7 +18,7 @@ from controller.eventlog.etcd.executable import find_etcd
 from souverix.client import ClientError
 from tools.demo.check import check_demo
 from tools.demo.faults import serve_faults
-from tools.demo.federation import HOST_NODE, NODE_COUNT, REGION, ROOT, TREE, Demo, running_demo
+from tools.demo.federation import HOST_NODE, NODE_COUNT, REGION, TREE, Demo, running_demo
 from tools.demo.sample_data import ROLLOUT, populate
 from tools.demo.shell import ENV_FILE, env_script, locked_env_file, write_contexts
 from tools.lab.processes import find_program
@@ -88,8 +87,6 @@ def _interrupt(*_: object) -> None:
 
 
 def _suggestions(demo: Demo) -> list[str]:
-    root = demo.federation.context(ROOT)
-    certs = shlex.quote(root.tls)
     return [
         f"souverixctl --context {REGION} get controllers",
         "souverixctl get attention",
@@ -97,8 +94,8 @@ def _suggestions(demo: Demo) -> list[str]:
         f"souverixctl logs {HOST_NODE}",
         f"souverixctl rollout status {ROLLOUT}",
         *(["demo failover"] if demo.uses_etcd else []),
-        f"grpcurl -cacert {certs}/roots.pem \\\n  -cert {certs}/identity.pem \\\n"
-        f"  -key {certs}/identity.pem \\\n  {root.server} list",
+        "grpcurl -cacert $CERTS/roots.pem -cert $CERTS/identity.pem \\\n"
+        "  -key $CERTS/identity.pem -servername $SERVER_NAME $ADDR list",
     ]
 
 

@@ -60,8 +60,9 @@ def env_script(demo: Demo, contexts: Path, fault_socket: Path) -> str:
         "unset SOUVERIX_SERVER SOUVERIX_CONTEXT SOUVERIX_TLS\n"
         f"export SOUVERIX_CONTEXTS={shlex.quote(str(contexts))}\n"
         f'export PATH={programs}:"$PATH"\n'
-        f"ADDR={root.server}\n"
-        f"CERTS={shlex.quote(root.tls)}\n"
+        f"export ADDR={root.server}\n"
+        f"export CERTS={shlex.quote(root.tls)}\n"
+        f"export SERVER_NAME={demo.federation.certificates.server_name(ROOT)}\n"
         f"STICK={shlex.quote(str(demo.stick))}\n"
         f'demo() {{ {client} "$@"; }}\n'
     )
