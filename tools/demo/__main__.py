@@ -32,7 +32,7 @@ from tools.lab.processes import find_program
 )
 @click.option("--check", is_flag=True, help="Verify the sample data and the README, then exit.")
 def main(log: str | None, check: bool) -> None:
-    """Run a federation of four controllers on this machine until Ctrl-C.
+    """Run a federation of five controllers on this machine until Ctrl-C.
 
     Its data is deleted on exit, unless something has failed.
     """

@@ -15,31 +15,20 @@ import click
 import httpx
 
 from souverix.client import Client
-from souverix.console.pages.heat_map import count_drifting
 from souverix.v1 import controller_pb2, domain_pb2, graph_pb2, node_pb2, supply_chain_pb2
 from souverix.v1.connectivity_pb2 import ConnectivityMode
-from tools.demo.federation import HOST_NODE, ISLAND, ROOT, TREE, ZONE, Demo
+from tools.demo.federation import HARBOUR_ZONE, HOST_NODE, ISLAND, ROOT, ZONE, Demo
 from tools.demo.ferries import FERRIES, LEG_S
+from tools.demo.nodes import RELAY
 from tools.demo.releases import FAILURE, GOOD_VERSION
-from tools.demo.sample_data import (
-    ACTIVE,
-    ADVISORY,
-    FAILED_ROLLOUT,
-    ROLLOUT,
-    SIGNALLING,
-    STANDBY,
-    VIEWER,
-    WAITING_ROLLOUT,
-    ctl,
-)
+from tools.demo.sample_data import ACTIVE, FAILED_ROLLOUT, ROLLOUT, SIGNALLING, STANDBY, VIEWER, ctl
 from tools.demo.shell import ENV_FILE, PROJECT
 from tools.demo.transcripts import Step, sessions_in
-from tools.demo.zone_nodes import RELAY
 from tools.lab.processes import find_program
 from tools.lab.waiting import DEADLINE_S, eventually
 
-#: The README runs twice, because its commands must be repeatable.
-PAGES = ("README.md", "README.md", "docs/start/quick-start.md")
+#: The README runs twice, because its commands must be repeatable, also after the quick start.
+PAGES = ("README.md", "docs/start/quick-start.md", "README.md")
 
 #: The terminal on which the pages' output was captured. The CLI fits its tables to the width.
 TERMINAL = {"COLUMNS": "110", "TERM": "dumb", "NO_COLOR": "1"}
@@ -53,12 +42,12 @@ def check_demo(demo: Demo, suggestions: Sequence[str]) -> None:
 
     Commands run back to back and are never retried, as when a user pastes them.
     """
-    eventually(lambda: _check_sample_data(demo))
+    eventually(_check_sample_data)
     # These results last, so they are checked after the rollout's transient soak.
     with demo.federation.client(ROOT, VIEWER) as client:
         eventually(lambda: _check_pair(client))
         eventually(lambda: _check_custody(_get_node(client, ACTIVE)))
-    eventually(_check_stopped_rollouts)
+    eventually(_check_failed_rollout)
     home = httpx.get(demo.console_url(), follow_redirects=True, timeout=DEADLINE_S, trust_env=False)
     assert ISLAND in home.text, f"the console does not show the fleet: HTTP {home.status_code}"
 
@@ -84,7 +73,7 @@ def check_demo(demo: Demo, suggestions: Sequence[str]) -> None:
                 differences.append(f"$ {step.command}\n{output}--- expected:\n{step.shown}")
     assert not differences, "\n\n".join(["the documented output is out of date:", *differences])
 
-    # The ferries have sailed in the meantime. If failovers have cut a state short, the next leg repeats it.
+    # The quick start has sent the ferries to sea. If a state was cut short, the next leg repeats it.
     with demo.federation.client(ROOT, VIEWER) as client:
         eventually(lambda: _check_voyages(client), timeout_s=3 * LEG_S)
 
@@ -94,26 +83,15 @@ def check_demo(demo: Demo, suggestions: Sequence[str]) -> None:
     click.echo("The sample data, the README and the quick start passed the check.")
 
 
-def _check_sample_data(demo: Demo) -> None:
-    summaries = domain_pb2.ListDomainsRequest(domain=ROOT, include_subtree=True, view=domain_pb2.DOMAIN_VIEW_SUMMARY)
-    with demo.federation.client(ROOT, VIEWER) as client:
-        domains = client.fetch_all(summaries).domains
-    heat_map = {domain.id: count_drifting(domain, "configuration") for domain in domains}
-    assert all(heat_map.get(plan.domain) for plan in TREE), f"the heat map has gaps: {heat_map}"
-
-    for domain in (ROOT, ZONE, ISLAND):
-        vulnerabilities = ctl(f"--context {domain} get vulnerabilities")
-        assert re.search(rf"{ADVISORY} +HIGH +AFFECTED", vulnerabilities), f"no advisory at {domain}: {vulnerabilities}"
-
+def _check_sample_data() -> None:
     status = ctl(f"rollout status {ROLLOUT}")
-    assert re.search(rf"{ZONE}-n\d+ .* SOAKING", status), f"no node has been updated: {status}"
+    assert re.search(rf"{HARBOUR_ZONE}-n\d+ .* SOAKING", status), f"no node has been updated: {status}"
     assert f"node={HOST_NODE}" in ctl(f"logs {HOST_NODE}"), f"{HOST_NODE} has no log"
 
 
-def _check_stopped_rollouts() -> None:
-    for rollout, state in ((FAILED_ROLLOUT, "PAUSED"), (WAITING_ROLLOUT, "WAITING")):
-        status = ctl(f"get rollout {rollout}")
-        assert state in status, f"{rollout} is not {state}: {status}"
+def _check_failed_rollout() -> None:
+    status = ctl(f"get rollout {FAILED_ROLLOUT}")
+    assert "PAUSED" in status, f"{FAILED_ROLLOUT} is not paused: {status}"
 
 
 def _check_pair(client: Client) -> None:
@@ -123,9 +101,10 @@ def _check_pair(client: Client) -> None:
     label = zone.spec.redundancy_groups.label
     assert active.spec.labels[label] == standby.spec.labels[label] != "", "there is no redundant pair"
 
-    request = graph_pb2.ListRelationshipsRequest(domain=ZONE, types=[graph_pb2.EDGE_TYPE_SIGNALING])
-    specs = [relationship.spec for relationship in client.fetch_all(request).relationships]
-    assert {(spec.from_node, spec.to_node) for spec in specs} == set(SIGNALLING), specs
+    for domain, source, target in SIGNALLING:
+        request = graph_pb2.ListRelationshipsRequest(domain=domain, types=[graph_pb2.EDGE_TYPE_SIGNALING])
+        specs = [relationship.spec for relationship in client.fetch_all(request).relationships]
+        assert (source, target) in {(spec.from_node, spec.to_node) for spec in specs}, specs
 
     assert any(
         component.version == GOOD_VERSION and FAILURE in update.reason
@@ -158,7 +137,7 @@ def _check_voyages(client: Client) -> None:
     """Checks in the event log that each connectivity state has lasted for `VISIBLE_S` on a node behind the relay."""
     missing = set(ConnectivityMode.values()) - {ConnectivityMode.CONNECTIVITY_MODE_UNSPECIFIED}
     for ferry in FERRIES:
-        request = controller_pb2.ListLogEventsRequest(domain=ZONE, resource=f"nodes/{ferry}")
+        request = controller_pb2.ListLogEventsRequest(domain=HARBOUR_ZONE, resource=f"nodes/{ferry}")
         end_s = time.time()
         for event in client.fetch_all(request).events:  # Newest first.
             if event.value.HasField("link_state"):

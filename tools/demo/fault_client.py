@@ -12,14 +12,15 @@ SUCCESS = "ok"
 
 @click.command(options_metavar="", context_settings={"help_option_names": ["-h", "--help"]})
 @click.argument("path", metavar="")
-@click.argument("action", type=click.Choice(["partition", "heal", "failover"]))
+@click.argument("action", type=click.Choice(["partition", "heal", "failover", "sail"]))
 def main(path: str, action: str) -> None:
-    """Inject a fault into the demo's connected zone.
+    """Inject a fault into the demo.
 
     \b
-    partition  Drop the connection between the zone and its region.
+    partition  Drop the connection between zone-a1 and its region.
     heal       Restore the connection, and wait for the controllers to sync.
-    failover   Kill the zone's leader, and wait for a standby to take over.
+    failover   Kill zone-a1's leader, and wait for a standby to take over.
+    sail       Send zone-a2's ferries on a voyage, during which their links fail.
     """
     with socket.socket(socket.AF_UNIX) as connection:
         try:

@@ -12,6 +12,7 @@ from pathlib import Path
 from souverix.client import ClientError
 from tools.demo.fault_client import SUCCESS
 from tools.demo.federation import LEASE_TTL_S, REGION, ZONE, Demo
+from tools.demo.ferries import LEG_S, VOYAGE
 
 
 def partition(demo: Demo) -> Iterator[str]:
@@ -45,7 +46,13 @@ def failover(demo: Demo) -> Iterator[str]:
     yield f"r{elected} became the leader after {time.monotonic() - killed_s:.1f}s."
 
 
-ACTIONS = {"partition": partition, "heal": heal, "failover": failover}
+def sail(demo: Demo) -> Iterator[str]:
+    """Sends the ferries on one voyage, during which their links degrade and fail."""
+    demo.start_voyages()
+    yield f"The ferries are at sea. A voyage takes {len(VOYAGE) * LEG_S / 60:.0f} minutes."
+
+
+ACTIONS = {"partition": partition, "heal": heal, "failover": failover, "sail": sail}
 
 
 @contextlib.contextmanager

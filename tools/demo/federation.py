@@ -1,4 +1,4 @@
-"""The demo's processes: four controllers, their nodes and the console."""
+"""The demo's processes: five controllers, their nodes and the console."""
 
 from __future__ import annotations
 
@@ -10,20 +10,25 @@ from pathlib import Path
 
 import tomlkit
 
-from souverix.fleetsim.fleet import node_names
 from souverix.fleetsim.operator import USER as SIMULATOR_USER
 from souverix.trust.identity import Kind
 from souverix.v1 import controller_pb2, node_pb2
-from tools.demo.appliances import SEED, ApplianceHost
+from tools.demo.appliances import ApplianceHost
 from tools.demo.ferries import FERRIES
+from tools.demo.nodes import DEPARTURE_SIGNAL, PAIR, RELAY, simulated_node_names
 from tools.demo.releases import CHECK_COMMAND, COMPONENT
-from tools.demo.zone_nodes import DEPARTURE_SIGNAL, PAIR, RELAY, SIMULATOR
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
 from tools.lab.link_proxy import LinkProxy
 from tools.lab.waiting import DEADLINE_S, wait_until
 
-ROOT, REGION, ZONE, ISLAND = "global", "region-a", "zone-a1", "island"
+ROOT, REGION, ISLAND = "global", "region-a", "island"
+
+#: The zone that the `demo` command partitions and fails over. It has the redundant pair and `HOST_NODE`.
+ZONE = "zone-a1"
+
+#: The zone that stays connected. It has the relay and the ferries.
+HARBOUR_ZONE = "zone-a2"
 
 #: Parents come before their children.
 TREE = (
@@ -31,17 +36,16 @@ TREE = (
     DomainPlan(REGION, ROOT, kind="region", level="regional"),
     DomainPlan(ISLAND, ROOT, level="autonomous", sync_mode="manual", air_gapped=True),
     DomainPlan(ZONE, REGION),
+    DomainPlan(HARBOUR_ZONE, REGION),
 )
 
 #: The number of simulated nodes in each zone.
-SIMULATED = {ZONE: 20, ISLAND: 6}
+SIMULATED = {ZONE: 10, HARBOUR_ZONE: 10, ISLAND: 6}
 
 #: The node in `ZONE` whose agent reports on this machine.
 HOST_NODE = "edge-7"
 
-#: The number of nodes of all kinds in each zone.
-NODE_COUNTS = SIMULATED | {ZONE: SIMULATED[ZONE] + len([HOST_NODE, RELAY, *PAIR, *FERRIES])}
-NODE_COUNT = sum(NODE_COUNTS.values())
+NODE_COUNT = sum(SIMULATED.values()) + len([HOST_NODE, RELAY, *PAIR, *FERRIES])
 
 #: A second administrator, whose changes the demo's user can approve.
 COLLEAGUE = "colleague"
@@ -69,6 +73,11 @@ class Demo:
         """The directory that stands in for a USB stick."""
         return self.federation.directory / "stick"
 
+    @property
+    def advisories(self) -> Path:
+        """The OSV archive that the user imports in the quick start."""
+        return self.federation.directory / "sample-advisories.zip"
+
     def console_url(self) -> str:
         """Waits for the console, and returns its URL. Raises `AssertionError` if the console fails to start."""
         log = self.federation.processes["agent/console"].log_path
@@ -84,66 +93,62 @@ class Demo:
             *_, last = client.stream(request)
         assert last.in_sync, f"{domain} did not sync with its parent"
 
-    def start_island_nodes(self) -> None:
-        """Registers the nodes of `ISLAND` and starts their agents."""
-        count = len(self._register_simulated_nodes(ISLAND))
-        self.federation.start_simulated_agents(ISLAND, count, SEED, "--scenario=upgrades")
-
-    def start_zone_nodes(self) -> None:
-        """Registers the nodes of `ZONE`, except for `HOST_NODE`, and starts their agents."""
-        federation, directory = self.federation, self.federation.directory / "zone-nodes"
+    def start_nodes(self) -> None:
+        """Registers all nodes except for `HOST_NODE`, and starts their agents."""
+        federation, directory = self.federation, self.federation.directory / "nodes"
         directory.mkdir()
 
-        def configure(name: str, kind: Kind, **settings: object) -> None:
+        def configure(zone: str, name: str, kind: Kind, **settings: object) -> None:
             settings |= {
                 "node": name,
-                "controllers": federation.addresses(ZONE),
+                "controllers": federation.addresses(zone),
                 "state_dir": str(directory / name),
-                "tls": str(federation.enroll(ZONE, kind, name)),
+                "tls": str(federation.enroll(zone, kind, name)),
             }
             (directory / f"{name}.toml").write_text(tomlkit.dumps(settings))
 
-        def register_appliance(node: str, tag: str, **labels: str) -> None:
+        def register_appliance(zone: str, node: str, tag: str, **labels: str) -> None:
             spec = node_pb2.NodeSpec(
                 kind=node_pb2.NODE_KIND_GATEWAY,
                 tags=[tag],
                 labels=labels,
                 hardware=ApplianceHost(node).delivery_record(),
             )
-            federation.create_nodes(ZONE, [node], spec)
+            federation.create_nodes(zone, [node], spec)
 
-        federation.create_nodes(ZONE, [RELAY], node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_RELAY))
-        configure(RELAY, Kind.RELAY, listen=federation.relay_address(RELAY), report_interval_s=30)
+        federation.create_nodes(HARBOUR_ZONE, [RELAY], node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_RELAY))
+        configure(HARBOUR_ZONE, RELAY, Kind.RELAY, listen=federation.relay_address(RELAY), report_interval_s=30)
         for node in FERRIES:
-            register_appliance(node, "ferry")
-            configure(node, Kind.NODE, software_version=ApplianceHost(node).software_version)
+            register_appliance(HARBOUR_ZONE, node, "ferry")
+            configure(HARBOUR_ZONE, node, Kind.NODE, software_version=ApplianceHost(node).software_version)
         for node in PAIR:
-            register_appliance(node, COMPONENT, pair=COMPONENT)
+            register_appliance(ZONE, node, COMPONENT, pair=COMPONENT)
             (files := directory / f"{node}-files").mkdir()
             environment = {"DIRECTORY": str(files), "CHECK": CHECK_COMMAND}
             component = {"updater": "files", "environment": environment, "healthy_s": 0.1}
-            configure(node, Kind.NODE, components={COMPONENT: component})
-        configure(SIMULATOR, Kind.RELAY)
+            configure(ZONE, node, Kind.NODE, components={COMPONENT: component})
 
-        command = [sys.executable, "-P", "-m", "tools.demo.zone_nodes"]
-        command += [str(directory), str(federation.certificates.authority(ZONE))]
-        federation.start_program("zone-nodes", command + self._register_simulated_nodes(ZONE))
+        command = [sys.executable, "-P", "-m", "tools.demo.nodes", str(directory)]
+        for zone, count in SIMULATED.items():
+            self._register_simulated_nodes(zone)
+            # A zone's simulated nodes share a configuration and a relay certificate, which are named after the zone.
+            configure(zone, zone, Kind.RELAY)
+            command += ["--simulate", zone, str(count), str(federation.certificates.authority(zone))]
+        federation.start_program("nodes", command)
 
     def start_voyages(self) -> None:
-        """Lets the ferries leave port. Call it after they have reported, because some go offline at once."""
-        self.federation.processes["agent/zone-nodes"].process.send_signal(DEPARTURE_SIGNAL)
+        """Sends the ferries that are in port on one voyage."""
+        self.federation.processes["agent/nodes"].process.send_signal(DEPARTURE_SIGNAL)
 
-    def _register_simulated_nodes(self, zone: str) -> list[str]:
-        """Registers a zone's simulated nodes and returns their names. The first four have the tag `radio`."""
-        federation, edge = self.federation, node_pb2.NODE_KIND_EDGE
-        names = node_names(f"{zone}-n", SIMULATED[zone])
+    def _register_simulated_nodes(self, zone: str) -> None:
+        """Registers a zone's simulated nodes. The first four have the tag `radio`."""
+        names = simulated_node_names(zone, SIMULATED[zone])
         for site, tags, nodes in (
             ("harbour", ["gateway", "radio"], names[:4]),
             ("depot", ["gateway", "depot"], names[4:]),
         ):
-            spec = node_pb2.NodeSpec(kind=edge, tags=tags, labels={"site": site})
-            federation.create_nodes(zone, nodes, spec)
-        return names
+            spec = node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE, tags=tags, labels={"site": site})
+            self.federation.create_nodes(zone, nodes, spec)
 
     def start_host_node(self) -> None:
         """Registers `HOST_NODE` and starts its agent, which serves its log file instead of systemd's journal."""

@@ -1,14 +1,13 @@
 """Nodes on ferries, whose voyages take them through all seven connectivity states.
 
 Nothing here sets a state. A ferry only degrades its link or restarts its agent, and the controller draws its own
-conclusions with the default thresholds. There is one ferry per leg of the voyage, so every state appears every minute.
+conclusions with the default thresholds. Each ferry starts with a different leg, so every state appears every minute.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, replace
@@ -64,19 +63,27 @@ class Ferry:
         self._link = TcpProxy(host, int(port))
         self._leg = Leg()
         self._distance_km = 0
+        self._at_sea = asyncio.Event()
         #: Closing this stack stops the agent.
         self._running = contextlib.AsyncExitStack()
 
-    async def run(self, departure: asyncio.Event) -> None:
-        """Stays in port until `departure` is set, and then repeats the voyage until cancelled."""
+    def depart(self) -> None:
+        """Starts a voyage, unless the ferry is already at sea."""
+        self._at_sea.set()
+
+    async def run(self) -> None:
+        """Runs the agent until cancelled. The ferry stays in port between voyages."""
         first_leg = FERRIES.index(self._appliance.settings.node)
         async with self._link, self._running:
             await self._start_agent()
-            await departure.wait()
-            for leg in itertools.islice(itertools.cycle(VOYAGE), first_leg, None):
-                end_s = time.monotonic() + LEG_S
-                await self._start_leg(leg)
-                await asyncio.sleep(end_s - time.monotonic())
+            while True:
+                await self._at_sea.wait()
+                for leg in VOYAGE[first_leg:] + VOYAGE[:first_leg]:
+                    end_s = time.monotonic() + LEG_S
+                    await self._start_leg(leg)
+                    await asyncio.sleep(end_s - time.monotonic())
+                await self._start_leg(Leg())
+                self._at_sea.clear()
 
     async def _start_leg(self, leg: Leg) -> None:
         previous, self._leg = self._leg, leg

@@ -1,4 +1,7 @@
-"""Fills the demo with nodes, roles, drift, signed releases, rollouts, relationships and a fictitious advisory."""
+"""Fills the demo with nodes, roles, policies, signed releases, rollouts and relationships.
+
+The fleet is healthy, except for one failed release. The quick start lets the user cause other problems.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +17,10 @@ from pathlib import Path
 from souverix.cli.exit_codes import ExitCode
 from souverix.cli.main import run
 from souverix.v1 import artifact_pb2, graph_pb2, node_pb2
-from tools.demo.federation import COLLEAGUE, ISLAND, NODE_COUNT, NODE_COUNTS, ROOT, ZONE, Demo
+from tools.demo.federation import HARBOUR_ZONE, ISLAND, NODE_COUNT, ROOT, SIMULATED, ZONE, Demo
 from tools.demo.ferries import FERRIES
+from tools.demo.nodes import PAIR
 from tools.demo.releases import BAD_VERSION, COMPONENT, GOOD_VERSION, Signers
-from tools.demo.zone_nodes import PAIR
 from tools.lab.layout import OPERATOR
 from tools.lab.waiting import wait_until
 
@@ -25,15 +28,18 @@ from tools.lab.waiting import wait_until
 VIEWER = "viewer"
 
 ADVISORY = "x_SAMPLE-0001"
-ROLLOUT = f"{ZONE}/gateway"
+ROLLOUT = f"{HARBOUR_ZONE}/gateway"
 FAILED_ROLLOUT = f"{ZONE}/{COMPONENT}"
-WAITING_ROLLOUT = f"{ZONE}/ferries"
 
 #: The standby is the canary of `FAILED_ROLLOUT`.
 ACTIVE, STANDBY = PAIR
 
-#: Signalling relationships, as (from, to). The ferry's changes its health during the voyage.
-SIGNALLING = ((f"{ZONE}-n01", ACTIVE), (f"{ZONE}-n01", STANDBY), (FERRIES[0], ACTIVE))
+#: Signalling relationships, as (domain, from, to). The ferry's changes its health during a voyage.
+SIGNALLING = (
+    (ZONE, f"{ZONE}-n01", ACTIVE),
+    (ZONE, f"{ZONE}-n01", STANDBY),
+    (HARBOUR_ZONE, FERRIES[0], f"{HARBOUR_ZONE}-n01"),
+)
 
 
 def populate(demo: Demo) -> None:
@@ -44,38 +50,30 @@ def populate(demo: Demo) -> None:
     federation = demo.federation
     ctl(f"create role-binding {ROOT} --role log-reader --member user:{OPERATOR}")
     ctl(f"create role-binding {ROOT} --role viewer --member user:{VIEWER}")
-    ctl("create advisories", _write_advisory(federation.directory))
+    _write_advisory(demo.advisories)
 
     # The island learns its place in the tree from its first bundle.
     federation.wait_for_leader(ISLAND)
     _carry_bundle(demo, ROOT, ISLAND)
-    for zone, start_nodes in ((ISLAND, demo.start_island_nodes), (ZONE, demo.start_zone_nodes)):
+    for zone in SIMULATED:
         federation.wait_for_authority(zone)
         ctl(
             f"--context {zone} create policy {zone}/radio --node-tag radio"
             " --config app:channel=6 --config app:power=20 --yes"
         )
-        start_nodes()
+    demo.start_nodes()
     demo.start_host_node()
     _publish_releases(demo)
     _create_relationships(demo)
 
-    for zone in (ISLAND, ZONE):
-        _cause_drift(demo, zone)
+    # The root keeps showing the state in the island's last bundle, so the island must have converged by then.
+    _wait_for_no_nodes(demo, ISLAND, "phase = PROVISIONING OR (tags:radio AND drift.state != IN_SPEC)")
     _carry_bundle(demo, ISLAND, ROOT)
     _wait_for_reports(demo, ROOT, NODE_COUNT)
-    demo.start_voyages()
-    # The rollout leaves out the radio nodes, because an update would also correct their drift.
     ctl(
-        f"create policy {ROLLOUT} --version app=souverix-rempart-1.5.0 --node-tag depot"
-        " --wave 25% --wave 50% --max-unavailable 1 --soak-time 20s --yes"
+        f"create policy {ROLLOUT} --version app=souverix-rempart-1.5.0 --node-tag gateway"
+        " --wave 20% --wave 50% --max-unavailable 1 --soak-time 20s --yes"
     )
-    ctl(
-        f"--context {COLLEAGUE} create policy {WAITING_ROLLOUT} --node-tag ferry"
-        " --config app:codec=opus --wave 30% --soak-time 5s --needs-approval --yes"
-    )
-    # The root now knows which advisories the island needs.
-    _carry_bundle(demo, ROOT, ISLAND)
     _cause_rollback(demo)
 
 
@@ -118,11 +116,11 @@ def _publish_releases(demo: Demo) -> None:
 
 
 def _create_relationships(demo: Demo) -> None:
-    with demo.federation.client(ZONE) as client:
-        for source, target in SIGNALLING:
-            spec = graph_pb2.RelationshipSpec(from_node=source, to_node=target, type=graph_pb2.EDGE_TYPE_SIGNALING)
+    for domain, source, target in SIGNALLING:
+        spec = graph_pb2.RelationshipSpec(from_node=source, to_node=target, type=graph_pb2.EDGE_TYPE_SIGNALING)
+        with demo.federation.client(domain) as client:
             client.call(
-                graph_pb2.CreateRelationshipRequest(domain=ZONE, relationship_id=f"{source}-to-{target}", spec=spec)
+                graph_pb2.CreateRelationshipRequest(domain=domain, relationship_id=f"{source}-to-{target}", spec=spec)
             )
 
 
@@ -135,17 +133,6 @@ def _cause_rollback(demo: Demo) -> None:
         f"--context {ZONE} set policy {FAILED_ROLLOUT} --version {COMPONENT}={BAD_VERSION}"
         f" --wave 'standby: id = {STANDBY}' --soak-time 5s --yes"
     )
-
-
-def _cause_drift(demo: Demo, zone: str) -> None:
-    """Reconfigures a zone's radio nodes by hand. They keep drifting until the user enables drift correction."""
-    _wait_for_reports(demo, zone, NODE_COUNTS[zone])
-    _wait_for_no_nodes(demo, zone, "tags:radio AND drift.state != IN_SPEC")
-    ctl(
-        f"--context {zone} command apply-config --domain {zone} --filter tags:radio"
-        " --config app:channel=11 --config app:power=5 --wait --yes"
-    )
-    _wait_for_no_nodes(demo, zone, "tags:radio AND drift.state != DRIFTING")
 
 
 def _wait_for_no_nodes(demo: Demo, domain: str, node_filter: str) -> None:
@@ -167,7 +154,7 @@ def _wait_for_reports(demo: Demo, domain: str, count: int) -> None:
         wait_until(lambda: len(client.fetch_all(request).nodes) == count, f"reports from {count} nodes at {domain}")
 
 
-def _write_advisory(directory: Path) -> Path:
+def _write_advisory(path: Path) -> None:
     """Writes an OSV archive with one advisory, for package versions that only simulated nodes have."""
     advisory = {
         "id": ADVISORY,
@@ -181,7 +168,5 @@ def _write_advisory(directory: Path) -> Path:
             }
         ],
     }
-    path = directory / "sample-advisories.zip"
     with zipfile.ZipFile(path, "w") as archive:
         archive.writestr(f"{ADVISORY}.json", json.dumps(advisory))
-    return path

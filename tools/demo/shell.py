@@ -64,5 +64,6 @@ def env_script(demo: Demo, contexts: Path, fault_socket: Path) -> str:
         f"export CERTS={shlex.quote(root.tls)}\n"
         f"export SERVER_NAME={demo.federation.certificates.server_name(ROOT)}\n"
         f"STICK={shlex.quote(str(demo.stick))}\n"
+        f"ADVISORIES={shlex.quote(str(demo.advisories))}\n"
         f'demo() {{ {client} "$@"; }}\n'
     )
