@@ -16,9 +16,8 @@ import click
 from controller.eventlog.errors import LogRequestRejected
 from controller.eventlog.etcd.executable import find_etcd
 from souverix.client import ClientError
-from tools.demo.check import check_demo
 from tools.demo.faults import serve_faults
-from tools.demo.federation import HOST_NODE, NODE_COUNT, REGION, TREE, Demo, running_demo
+from tools.demo.federation import HOST_NODE, REGION, Demo, running_demo
 from tools.demo.sample_data import ROLLOUT, populate
 from tools.demo.shell import ENV_FILE, env_script, locked_env_file, write_contexts
 from tools.lab.processes import find_program
@@ -44,7 +43,6 @@ def main(log: str | None, check: bool) -> None:
     log = _choose_log(log)
     with locked_env_file() as env_file:
         directory = Path(tempfile.mkdtemp(prefix="souverix-demo-"))
-        click.echo(f"Starting {len(TREE)} controllers and {NODE_COUNT} nodes ...")
         try:
             with contextlib.suppress(KeyboardInterrupt), running_demo(directory, log) as demo:
                 _serve(demo, env_file, check)
@@ -74,6 +72,8 @@ def _serve(demo: Demo, env_file: IO[str], check: bool) -> None:
         print(env_script(demo, contexts, fault_socket), end="", file=env_file, flush=True)
         click.echo(_screen(demo))
         if check:
+            from tools.demo.check import check_demo  # Imported lazily, because its HTTP client is slow to load.
+
             check_demo(demo, _suggestions(demo))
         else:
             signal.pause()
@@ -104,7 +104,7 @@ def _screen(demo: Demo) -> str:
     log = "etcd" if demo.uses_etcd else "SQLite, so there is no leader failover"
     commands = textwrap.indent("\n".join([f". {ENV_FILE}", *_suggestions(demo)]), "  ")
     return (
-        f"The federation is up, with mTLS and RBAC. Event logs are in {log}.\n\n"
+        f"\nThe federation is up, with mTLS and RBAC. Event logs are in {log}.\n\n"
         f"Console: {click.style(demo.console_url(), bold=True)}\n\n"
         f"In another terminal, in this directory:\n\n{commands}\n\n"
         "README.md walks through a partition and an air gap. Ctrl-C stops everything."

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+import click
 import tomlkit
 
 from souverix.fleetsim.operator import USER as SIMULATOR_USER
@@ -93,8 +94,18 @@ class Demo:
             *_, last = client.stream(request)
         assert last.in_sync, f"{domain} did not sync with its parent"
 
-    def start_nodes(self) -> None:
-        """Registers all nodes except for `HOST_NODE`, and starts their agents."""
+    def register_nodes(self) -> None:
+        """Registers all nodes, with one write per zone. Raises `ClientError` or `AssertionError` on a failure."""
+        for zone in SIMULATED:
+            items = [
+                node_pb2.CreateNodeRequest(domain=zone, node_id=node, spec=spec) for node, spec in _node_specs(zone)
+            ]
+            with self.federation.client(zone) as client:
+                results = client.call(node_pb2.BatchCreateNodesRequest(items=items)).results
+            assert not any(result.status.code for result in results), f"failed to register nodes: {results}"
+
+    def start_agents(self) -> None:
+        """Starts the agents of all nodes. Only `HOST_NODE` has a process of its own."""
         federation, directory = self.federation, self.federation.directory / "nodes"
         directory.mkdir()
 
@@ -107,22 +118,10 @@ class Demo:
             }
             (directory / f"{name}.toml").write_text(tomlkit.dumps(settings))
 
-        def register_appliance(zone: str, node: str, tag: str, **labels: str) -> None:
-            spec = node_pb2.NodeSpec(
-                kind=node_pb2.NODE_KIND_GATEWAY,
-                tags=[tag],
-                labels=labels,
-                hardware=ApplianceHost(node).delivery_record(),
-            )
-            federation.create_nodes(zone, [node], spec)
-
-        federation.create_nodes(HARBOUR_ZONE, [RELAY], node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_RELAY))
         configure(HARBOUR_ZONE, RELAY, Kind.RELAY, listen=federation.relay_address(RELAY), report_interval_s=30)
         for node in FERRIES:
-            register_appliance(HARBOUR_ZONE, node, "ferry")
             configure(HARBOUR_ZONE, node, Kind.NODE, software_version=ApplianceHost(node).software_version)
         for node in PAIR:
-            register_appliance(ZONE, node, COMPONENT, pair=COMPONENT)
             (files := directory / f"{node}-files").mkdir()
             environment = {"DIRECTORY": str(files), "CHECK": CHECK_COMMAND}
             component = {"updater": "files", "environment": environment, "healthy_s": 0.1}
@@ -130,35 +129,37 @@ class Demo:
 
         command = [sys.executable, "-P", "-m", "tools.demo.nodes", str(directory)]
         for zone, count in SIMULATED.items():
-            self._register_simulated_nodes(zone)
             # A zone's simulated nodes share a configuration and a relay certificate, which are named after the zone.
             configure(zone, zone, Kind.RELAY)
             command += ["--simulate", zone, str(count), str(federation.certificates.authority(zone))]
         federation.start_program("nodes", command)
 
+        # This agent serves its own log file instead of systemd's journal.
+        config = federation.directory / f"agent-{HOST_NODE}.toml"
+        config.write_text(tomlkit.dumps({"tunnels": {"logs": {"souverix": str(config.with_suffix(".log"))}}}))
+        federation.start_agent(ZONE, HOST_NODE, f"--config={config}")
+
     def start_voyages(self) -> None:
         """Sends the ferries that are in port on one voyage."""
         self.federation.processes["agent/nodes"].process.send_signal(DEPARTURE_SIGNAL)
 
-    def _register_simulated_nodes(self, zone: str) -> None:
-        """Registers a zone's simulated nodes. The first four have the tag `radio`."""
-        names = simulated_node_names(zone, SIMULATED[zone])
-        for site, tags, nodes in (
-            ("harbour", ["gateway", "radio"], names[:4]),
-            ("depot", ["gateway", "depot"], names[4:]),
-        ):
-            spec = node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE, tags=tags, labels={"site": site})
-            self.federation.create_nodes(zone, nodes, spec)
 
-    def start_host_node(self) -> None:
-        """Registers `HOST_NODE` and starts its agent, which serves its log file instead of systemd's journal."""
-        federation = self.federation
-        spec = node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE, display_name="this machine")
-        federation.create_nodes(ZONE, [HOST_NODE], spec)
-        config = federation.directory / f"agent-{HOST_NODE}.toml"
-        logs = {"souverix": str(config.with_suffix(".log"))}
-        config.write_text(tomlkit.dumps({"tunnels": {"logs": logs}}))
-        federation.start_agent(ZONE, HOST_NODE, f"--config={config}")
+def _node_specs(zone: str) -> Iterator[tuple[str, node_pb2.NodeSpec]]:
+    """Yields the ID and spec of each node in a zone. The first four simulated nodes have the tag `radio`."""
+
+    def appliance(node: str, tag: str, **labels: str) -> tuple[str, node_pb2.NodeSpec]:
+        hardware = ApplianceHost(node).delivery_record()
+        return node, node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_GATEWAY, tags=[tag], labels=labels, hardware=hardware)
+
+    for index, node in enumerate(simulated_node_names(zone, SIMULATED[zone])):
+        tag, site = ("radio", "harbour") if index < 4 else ("depot", "depot")
+        yield node, node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE, tags=["gateway", tag], labels={"site": site})
+    if zone == ZONE:
+        yield HOST_NODE, node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE, display_name="this machine")
+        yield from (appliance(node, COMPONENT, pair=COMPONENT) for node in PAIR)
+    if zone == HARBOUR_ZONE:
+        yield RELAY, node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_RELAY)
+        yield from (appliance(node, "ferry") for node in FERRIES)
 
 
 @contextlib.contextmanager
@@ -188,6 +189,7 @@ def running_demo(directory: Path, log: str) -> Iterator[Demo]:
             root = federation.context(ROOT)
             cli = [sys.executable, "-P", "-m", "souverix.cli.main"]
             federation.start_program("console", [*cli, "--server", root.server, "--tls", root.tls, "console"])
-            for plan in plans:
+            for number, plan in enumerate(plans, 1):
+                click.echo(f"Starting controller {number} of {len(plans)}: {plan.domain} ...")
                 federation.start_controller(plan.domain)
             yield Demo(federation, uplink)

@@ -14,6 +14,8 @@ import zipfile
 from datetime import UTC, datetime
 from pathlib import Path
 
+import click
+
 from souverix.cli.exit_codes import ExitCode
 from souverix.cli.main import run
 from souverix.v1 import artifact_pb2, graph_pb2, node_pb2
@@ -48,6 +50,7 @@ def populate(demo: Demo) -> None:
     `SOUVERIX_CONTEXTS` must name the demo's contexts. Raises `AssertionError` or `TimeoutError` if a step fails.
     """
     federation = demo.federation
+    click.echo("Creating roles, policies and signed releases ...")
     ctl(f"create role-binding {ROOT} --role log-reader --member user:{OPERATOR}")
     ctl(f"create role-binding {ROOT} --role viewer --member user:{VIEWER}")
     _write_advisory(demo.advisories)
@@ -61,15 +64,19 @@ def populate(demo: Demo) -> None:
             f"--context {zone} create policy {zone}/radio --node-tag radio"
             " --config app:channel=6 --config app:power=20 --yes"
         )
-    demo.start_nodes()
-    demo.start_host_node()
+    # Agents start last, so that each gets its whole desired state at once.
+    demo.register_nodes()
     _publish_releases(demo)
     _create_relationships(demo)
+    click.echo(f"Connecting {NODE_COUNT} nodes ...")
+    demo.start_agents()
 
     # The root keeps showing the state in the island's last bundle, so the island must have converged by then.
     _wait_for_no_nodes(demo, ISLAND, "phase = PROVISIONING OR (tags:radio AND drift.state != IN_SPEC)")
+    click.echo("Carrying a bundle across the air gap ...")
     _carry_bundle(demo, ISLAND, ROOT)
     _wait_for_reports(demo, ROOT, NODE_COUNT)
+    click.echo("Starting rollouts ...")
     ctl(
         f"create policy {ROLLOUT} --version app=souverix-rempart-1.5.0 --node-tag gateway"
         " --wave 20% --wave 50% --max-unavailable 1 --soak-time 20s --yes"
