@@ -13,7 +13,7 @@ import contextlib
 import signal
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
@@ -46,6 +46,13 @@ from tools.lab.waiting import DEADLINE_S
 
 #: The startup timeout. A start takes about a second, and five times that on a loaded machine.
 START_TIMEOUT_S = 60.0
+
+#: Channel options for polling a replica that may not be listening yet. By default, gRPC backs off for seconds.
+_POLLING = (
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    ("grpc.max_reconnect_backoff_ms", 100),
+    ("grpc.use_local_subchannel_pool", 1),
+)
 
 
 def _log_options(plan: DomainPlan) -> list[str]:
@@ -444,46 +451,44 @@ class LocalFederation(LocalLayout):
         """
         deadline = time.monotonic() + timeout_s
         is_root = not self.plan(domain).parent
-        while time.monotonic() < deadline:
-            for replica in range(1, self.plan(domain).replicas + 1):
-                running = self.processes.get(f"{domain}/r{replica}")
-                if running is None or running.process.poll() is not None:
-                    continue
-                status = self.status(domain, replica)
-                is_leader = status is not None and status.leader
-                if is_leader and (not is_root or self._knows_authority(domain, replica)):
-                    return replica
-            time.sleep(0.05)
+        with self._polling_channels(domain, range(1, self.plan(domain).replicas + 1)) as channels:
+            while time.monotonic() < deadline:
+                for replica, channel in channels.items():
+                    running = self.processes.get(f"{domain}/r{replica}")
+                    if running is None or running.process.poll() is not None:
+                        continue
+                    status = _get_status(channel)
+                    is_leader = status is not None and status.leader
+                    if is_leader and (not is_root or _knows_authority(channel, domain)):
+                        return replica
+                time.sleep(0.05)
         raise TimeoutError(f"no replica of {domain} became leader; {self.last_lines(domain)}")
 
     def wait_for_authority(self, domain: str, timeout_s: float = START_TIMEOUT_S, replica: int | None = None) -> None:
         """Waits until a replica, by default any, knows its domain's place in the tree. Raises `TimeoutError`."""
         replicas = [replica] if replica else range(1, self.plan(domain).replicas + 1)
         deadline = time.monotonic() + timeout_s
-        while time.monotonic() < deadline:
-            if any(self._knows_authority(domain, number) for number in replicas):
-                return
-            time.sleep(0.05)
+        with self._polling_channels(domain, replicas) as channels:
+            while time.monotonic() < deadline:
+                if any(_knows_authority(channel, domain) for channel in channels.values()):
+                    return
+                time.sleep(0.05)
         raise TimeoutError(f"{domain} did not learn its authority; {self.last_lines(domain)}")
 
-    def _knows_authority(self, domain: str, replica: int) -> bool:
-        request = domain_pb2.GetDomainRequest(name=f"domains/{domain}")
-        with contextlib.suppress(grpc.RpcError), self.channel(domain, replica) as channel:
-            domains = domain_pb2_grpc.DomainServiceStub(channel)
-            return bool(domains.GetDomain(request, timeout=2).domain.authority.term_path)
-        return False
+    @contextlib.contextmanager
+    def _polling_channels(self, domain: str, replicas: Sequence[int]) -> Iterator[dict[int, grpc.Channel]]:
+        """Yields a channel for each replica. Polls share it, because a TLS channel costs far more than an RPC."""
+        tls = self.client_tls(domain)
+        with contextlib.ExitStack() as stack:
+            yield {
+                replica: stack.enter_context(open_blocking_channel(self.address(domain, replica), _POLLING, tls))
+                for replica in replicas
+            }
 
     def status(self, domain: str, replica: int = 1) -> controller_pb2.GetStatusResponse | None:
         """The status of a replica, or None if it does not answer."""
         with self.channel(domain, replica) as channel:
-            stub = controller_pb2_grpc.ControllerServiceStub(channel)
-            try:
-                response: controller_pb2.GetStatusResponse = stub.GetStatus(
-                    controller_pb2.GetStatusRequest(), timeout=2
-                )
-            except grpc.RpcError:
-                return None
-            return response
+            return _get_status(channel)
 
     def last_lines(self, domain: str) -> str:
         """The last lines of a domain's logs, for error messages."""
@@ -493,3 +498,19 @@ class LocalFederation(LocalLayout):
                 lines = running.log_path.read_text(errors="replace").splitlines()[-15:]
                 ends.append(f"--- {name} (exit code {running.process.poll()})\n" + "\n".join(lines))
         return "\n".join(ends)
+
+
+def _get_status(channel: grpc.Channel) -> controller_pb2.GetStatusResponse | None:
+    stub = controller_pb2_grpc.ControllerServiceStub(channel)
+    try:
+        response: controller_pb2.GetStatusResponse = stub.GetStatus(controller_pb2.GetStatusRequest(), timeout=2)
+    except grpc.RpcError:
+        return None
+    return response
+
+
+def _knows_authority(channel: grpc.Channel, domain: str) -> bool:
+    request = domain_pb2.GetDomainRequest(name=f"domains/{domain}")
+    with contextlib.suppress(grpc.RpcError):
+        return bool(domain_pb2_grpc.DomainServiceStub(channel).GetDomain(request, timeout=2).domain.authority.term_path)
+    return False
