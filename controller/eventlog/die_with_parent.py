@@ -15,8 +15,8 @@ import sys
 _PR_SET_PDEATHSIG = 1
 
 
-def run(parent_pid: int, command: list[str]) -> None:
-    """Replace this process with `command`, which is killed when the parent dies (Linux only).
+def bind_to_parent(parent_pid: int) -> None:
+    """Makes the kernel kill this process when the parent dies (Linux only). Exits if the parent is already dead.
 
     Raises `OSError` if the parent-death signal cannot be set.
     """
@@ -26,6 +26,11 @@ def run(parent_pid: int, command: list[str]) -> None:
             raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG)")
     if os.getppid() != parent_pid:
         sys.exit("the parent process has already exited")
+
+
+def run(parent_pid: int, command: list[str]) -> None:
+    """Replace this process with `command`, which is killed when the parent dies. Raises `OSError`."""
+    bind_to_parent(parent_pid)
     os.execv(command[0], command)  # noqa: S606 - this script exists to exec the command
 
 

@@ -16,6 +16,7 @@ from souverix.trust.identity import Kind
 from souverix.v1 import controller_pb2, node_pb2
 from tools.demo.appliances import ApplianceHost
 from tools.demo.ferries import FERRIES
+from tools.demo.forking import running_fork_server
 from tools.demo.nodes import DEPARTURE_SIGNAL, PAIR, RELAY, simulated_node_names
 from tools.demo.releases import CHECK_COMMAND, COMPONENT
 from tools.lab.federation import LocalFederation
@@ -180,7 +181,7 @@ def running_demo(directory: Path, log: str) -> Iterator[Demo]:
         heartbeat_interval_s=HEARTBEAT_INTERVAL_S,
         admins=[f"user:{SIMULATOR_USER}", f"user:{COLLEAGUE}"],
     )
-    with LinkProxy(federation.address(REGION)) as uplink:
+    with running_fork_server() as fork_server, LinkProxy(federation.address(REGION)) as uplink:
         federation.parent_addresses[federation.plan(ZONE).controller] = [uplink.endpoint]
         with federation:
             for plan in plans:
@@ -191,5 +192,5 @@ def running_demo(directory: Path, log: str) -> Iterator[Demo]:
             federation.start_program("console", [*cli, "--server", root.server, "--tls", root.tls, "console"])
             for number, plan in enumerate(plans, 1):
                 click.echo(f"Starting controller {number} of {len(plans)}: {plan.domain} ...")
-                federation.start_controller(plan.domain)
+                fork_server.start_controller(federation, plan.domain)
             yield Demo(federation, uplink)

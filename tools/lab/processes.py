@@ -15,7 +15,7 @@ import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO
+from typing import IO, Protocol
 
 from controller.eventlog import die_with_parent
 
@@ -39,6 +39,28 @@ MAX_PORT_ATTEMPTS = 100
 DEFAULT_OUTGOING_PORT = 32_768
 
 
+class Process(Protocol):
+    """The part of `subprocess.Popen` that manages a running process."""
+
+    pid: int
+    returncode: int | None
+
+    def poll(self) -> int | None:
+        """Returns the exit code, or None if the process is running."""
+
+    def wait(self, timeout: float | None = None) -> int:
+        """Waits for the process to exit, and returns its exit code. Raises `subprocess.TimeoutExpired`."""
+
+    def send_signal(self, number: int, /) -> None:
+        """Sends a signal, unless the process has exited."""
+
+    def terminate(self) -> None:
+        """Sends SIGTERM."""
+
+    def kill(self) -> None:
+        """Sends SIGKILL."""
+
+
 @dataclass(slots=True)
 class RunningProcess:
     """A process that we started."""
@@ -46,7 +68,7 @@ class RunningProcess:
     name: str
     command: Sequence[str]
     log_path: Path
-    process: subprocess.Popen[bytes]
+    process: Process
     _output: IO[bytes]
 
     @property
