@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from souverix.node.errors import SettingsInvalid
-from souverix.trust.ca import IssuingCa
+from souverix.trust.ca import MAX_LEAF_LIFETIME, IssuingCa
 from souverix.trust.errors import CertificateRejected, TrustError
 from souverix.trust.files import Credentials, read_ca
 from souverix.trust.identity import Kind
@@ -35,7 +35,8 @@ class SimulatedCertificates:
             if now < not_before + (not_after - not_before) / 2:
                 return current
         key = new_tls_key()
-        leaf = self._ca.issue(key.public_key(), kind, name, now)
+        # A simulated node presents a new certificate only when it reconnects, so a short one would expire in use.
+        leaf = self._ca.issue(key.public_key(), kind, name, now, lifetime=MAX_LEAF_LIFETIME)
         chain = (leaf, *self._ca.intermediates)
         credentials = Credentials(key, chain, self._ca.certificates[-1:])
         self._issued_credentials[kind, name] = credentials

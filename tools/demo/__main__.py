@@ -7,7 +7,6 @@ import os
 import shutil
 import signal
 import tempfile
-import textwrap
 from pathlib import Path
 from typing import IO
 
@@ -17,9 +16,10 @@ from controller.eventlog.errors import LogRequestRejected
 from controller.eventlog.etcd.executable import find_etcd
 from souverix.client import ClientError
 from tools.demo.faults import serve_faults
-from tools.demo.federation import HOST_NODE, REGION, Demo, running_demo
-from tools.demo.sample_data import ROLLOUT, populate
-from tools.demo.shell import ENV_FILE, env_script, locked_env_file, write_contexts
+from tools.demo.federation import Demo, running_demo
+from tools.demo.sample_data import populate
+from tools.demo.shell import env_script, locked_env_file, write_contexts
+from tools.demo.welcome import format_screen
 from tools.lab.processes import find_program
 
 
@@ -70,11 +70,11 @@ def _serve(demo: Demo, env_file: IO[str], check: bool) -> None:
     populate(demo)
     with serve_faults(demo) as fault_socket:
         print(env_script(demo, contexts, fault_socket), end="", file=env_file, flush=True)
-        click.echo(_screen(demo))
+        click.echo(f"\n{format_screen(demo.console_url(), uses_etcd=demo.uses_etcd)}")
         if check:
             from tools.demo.check import check_demo  # Imported lazily, because its HTTP client is slow to load.
 
-            check_demo(demo, _suggestions(demo))
+            check_demo(demo)
         else:
             signal.pause()
 
@@ -84,31 +84,6 @@ def _interrupt(*_: object) -> None:
     with contextlib.suppress(OSError):  # After SIGHUP, there is no terminal.
         os.write(2, b"\nStopping ...\n")
     raise KeyboardInterrupt
-
-
-def _suggestions(demo: Demo) -> list[str]:
-    return [
-        f"souverixctl --context {REGION} get controllers",
-        "souverixctl get attention",
-        f"souverixctl command ping {HOST_NODE} --wait",
-        f"souverixctl logs {HOST_NODE}",
-        f"souverixctl rollout status {ROLLOUT}",
-        *(["demo failover"] if demo.uses_etcd else []),
-        "grpcurl -cacert $CERTS/roots.pem -cert $CERTS/identity.pem \\\n"
-        "  -key $CERTS/identity.pem -servername $SERVER_NAME $ADDR list",
-    ]
-
-
-def _screen(demo: Demo) -> str:
-    """Returns the welcome text, which fits a terminal of 24 lines."""
-    log = "etcd" if demo.uses_etcd else "SQLite, so there is no leader failover"
-    commands = textwrap.indent("\n".join([f". {ENV_FILE}", *_suggestions(demo)]), "  ")
-    return (
-        f"\nThe federation is up, with mTLS and RBAC. Event logs are in {log}.\n\n"
-        f"Console: {click.style(demo.console_url(), bold=True)}\n\n"
-        f"In another terminal, in this directory:\n\n{commands}\n\n"
-        "README.md walks through a partition and an air gap. Ctrl-C stops everything."
-    )
 
 
 if __name__ == "__main__":

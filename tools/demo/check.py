@@ -15,17 +15,18 @@ import click
 import httpx
 
 from souverix.client import Client
-from souverix.v1 import controller_pb2, domain_pb2, graph_pb2, node_pb2, supply_chain_pb2
+from souverix.v1 import attention_pb2, controller_pb2, domain_pb2, graph_pb2, node_pb2, supply_chain_pb2
 from souverix.v1.connectivity_pb2 import ConnectivityMode
 from tools.demo.federation import HARBOUR_ZONE, HOST_NODE, ISLAND, ROOT, ZONE, Demo
 from tools.demo.ferries import FERRIES, LEG_S
 from tools.demo.nodes import RELAY
-from tools.demo.releases import FAILURE, GOOD_VERSION
+from tools.demo.releases import COMPONENT, FAILURE, GOOD_VERSION
 from tools.demo.sample_data import ACTIVE, FAILED_ROLLOUT, ROLLOUT, SIGNALLING, STANDBY, VIEWER, ctl
 from tools.demo.shell import ENV_FILE, PROJECT
 from tools.demo.transcripts import Step, sessions_in
-from tools.lab.processes import find_program
-from tools.lab.waiting import DEADLINE_S, eventually
+from tools.demo.welcome import suggest_commands
+from tools.lab.processes import is_installed
+from tools.lab.waiting import DEADLINE_S, eventually, wait_until
 
 #: The README runs twice, because its commands must be repeatable, also after the quick start.
 PAGES = ("README.md", "docs/start/quick-start.md", "README.md")
@@ -33,25 +34,36 @@ PAGES = ("README.md", "docs/start/quick-start.md", "README.md")
 #: The terminal on which the pages' output was captured. The CLI fits its tables to the width.
 TERMINAL = {"COLUMNS": "110", "TERM": "dumb", "NO_COLOR": "1"}
 
+#: The lasting items in the attention queue, as (kind, resource). The failed release causes all of them.
+ATTENTION_ITEMS = {
+    (attention_pb2.ATTENTION_KIND_ROLLOUT_BLOCKED, f"policies/{COMPONENT}"),
+    (attention_pb2.ATTENTION_KIND_UPDATE_FAILED, f"nodes/{STANDBY}"),
+    (attention_pb2.ATTENTION_KIND_NODE_DRIFT, f"nodes/{STANDBY}"),
+}
+MAX_ATTENTION_ITEMS = 5
+
 #: How long a connectivity state must last to count as visible.
 VISIBLE_S = 5
 
 
-def check_demo(demo: Demo, suggestions: Sequence[str]) -> None:
-    """Checks the sample data, the commands in `suggestions`, and `PAGES`. Raises `AssertionError` on a failure.
+def check_demo(demo: Demo) -> None:
+    """Checks the sample data, the suggested commands, and `PAGES`. Raises `AssertionError` on a failure.
 
     Commands run back to back and are never retried, as when a user pastes them.
     """
+    with demo.federation.client(ROOT, VIEWER) as client:
+        wait_until(lambda: _has_expected_attention_items(client), "the failed release's attention items")
     eventually(_check_sample_data)
     # These results last, so they are checked after the rollout's transient soak.
     with demo.federation.client(ROOT, VIEWER) as client:
         eventually(lambda: _check_pair(client))
         eventually(lambda: _check_custody(_get_node(client, ACTIVE)))
-    eventually(_check_failed_rollout)
+        eventually(_check_failed_rollout)
+        assert _has_expected_attention_items(client), "the failed release's attention items have disappeared"
     home = httpx.get(demo.console_url(), follow_redirects=True, timeout=DEADLINE_S, trust_env=False)
     assert ISLAND in home.text, f"the console does not show the fleet: HTTP {home.status_code}"
 
-    sessions = [[Step(command)] for command in suggestions]
+    sessions = [[Step(command)] for command in suggest_commands(uses_etcd=demo.uses_etcd)]
     for page in PAGES:
         page_sessions = sessions_in((PROJECT / page).read_text())
         assert page_sessions, f"{page} has no console blocks"
@@ -81,6 +93,24 @@ def check_demo(demo: Demo, suggestions: Sequence[str]) -> None:
     exited = [running.name for running in processes if running.process.poll() is not None]
     assert not exited, f"these processes exited unexpectedly: {', '.join(exited)}"
     click.echo("The sample data, the README and the quick start passed the check.")
+
+
+def _has_expected_attention_items(client: Client) -> bool:
+    """Returns whether the queue has all `ATTENTION_ITEMS`, including any that are acknowledged or snoozed.
+
+    Raises `AssertionError` if it has any other item, except for the drift of a node that `ROLLOUT` is updating.
+    """
+    states = set(attention_pb2.AttentionState.keys()) - {"ATTENTION_STATE_UNSPECIFIED"}
+    items = client.fetch_all(attention_pb2.ListAttentionItemsRequest(states=states)).items
+    unexpected = [
+        item
+        for item in items
+        if (item.kind, item.resource) not in ATTENTION_ITEMS
+        and (item.kind, item.domain) != (attention_pb2.ATTENTION_KIND_NODE_DRIFT, HARBOUR_ZONE)
+    ]
+    assert not unexpected, f"the demo starts with unexpected attention items: {unexpected}"
+    assert len(items) <= MAX_ATTENTION_ITEMS, f"the demo starts with {len(items)} attention items"
+    return {(item.kind, item.resource) for item in items} >= ATTENTION_ITEMS
 
 
 def _check_sample_data() -> None:
@@ -156,11 +186,8 @@ def _missing_program(demo: Demo, session: Sequence[Step]) -> str | None:
     commands = "\n".join(step.command for step in session)
     if "demo failover" in commands and not demo.uses_etcd:
         return "etcd"
-    if "grpcurl" in commands:
-        try:
-            find_program("grpcurl")
-        except FileNotFoundError:
-            return "grpcurl"
+    if "grpcurl" in commands and not is_installed("grpcurl"):
+        return "grpcurl"
     return None
 
 

@@ -12,6 +12,7 @@ import click
 import tomlkit
 
 from souverix.fleetsim.operator import USER as SIMULATOR_USER
+from souverix.trust.ca import MAX_LEAF_LIFETIME
 from souverix.trust.identity import Kind
 from souverix.v1 import controller_pb2, node_pb2
 from tools.demo.appliances import ApplianceHost
@@ -111,11 +112,13 @@ class Demo:
         directory.mkdir()
 
         def configure(zone: str, name: str, kind: Kind, **settings: object) -> None:
+            # Most of these agents run without a renewer. With the default lifetime, they would fail within a day.
+            tls = federation.certificates.issue(zone, kind, name, lifetime=MAX_LEAF_LIFETIME)
             settings |= {
                 "node": name,
                 "controllers": federation.addresses(zone),
                 "state_dir": str(directory / name),
-                "tls": str(federation.enroll(zone, kind, name)),
+                "tls": str(tls),
             }
             (directory / f"{name}.toml").write_text(tomlkit.dumps(settings))
 

@@ -144,6 +144,15 @@ def find_program(name: str) -> str:
     return path
 
 
+def is_installed(name: str) -> bool:
+    """Returns whether `find_program` finds a program."""
+    try:
+        find_program(name)
+    except FileNotFoundError:
+        return False
+    return True
+
+
 def allocator_environment() -> dict[str, str]:
     """Environment variables that select a controller's memory allocator, as in its systemd unit (`deploy/systemd`).
 
