@@ -7,7 +7,6 @@ ID. At the end of the input, this process exits and the kernel kills any remaini
 
 from __future__ import annotations
 
-import contextlib
 import importlib
 import json
 import os
@@ -29,8 +28,7 @@ def main() -> None:
         assert len(os.listdir("/proc/self/task")) == 1, "an import has started a thread, which would not survive a fork"
         # Replicas are never reaped, so their IDs are not reused, and their exit codes stay in /proc.
         if pid := os.fork():
-            with contextlib.suppress(BrokenPipeError):  # The demo was interrupted, and is about to close the input.
-                os.write(sys.stdout.fileno(), f"{pid}\n".encode())
+            print(pid, flush=True)
         else:
             bind_to_parent(server_pid)
             _redirect_output(log)

@@ -55,7 +55,10 @@ def running_fork_server() -> Iterator[ForkServer]:
         bufsize=0,
         process_group=0,
     ) as server:
-        yield ForkServer(server)
+        try:
+            yield ForkServer(server)
+        finally:
+            server.kill()  # After an early Ctrl-C, it would otherwise still serve a pending request.
 
 
 class ForkedProcess:
