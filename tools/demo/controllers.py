@@ -3,6 +3,9 @@
 Imports are the largest cost of a controller's start, and the demo would otherwise pay it five times. Each line of input
 is a JSON array with the paths of a configuration file and a log file. The reply is a line with the replica's process
 ID. At the end of the input, this process exits and the kernel kills any remaining replicas. `forking` is the client.
+
+The tests use the fork server of `multiprocessing`. That server outlives a killed parent for as long as its children
+run, and its children import the parent's main script again.
 """
 
 from __future__ import annotations

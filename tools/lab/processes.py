@@ -42,8 +42,13 @@ DEFAULT_OUTGOING_PORT = 32_768
 class Process(Protocol):
     """The part of `subprocess.Popen` that manages a running process."""
 
-    pid: int
-    returncode: int | None
+    @property
+    def pid(self) -> int:
+        """The process ID."""
+
+    @property
+    def returncode(self) -> int | None:
+        """The exit code, or None if the process is not known to have exited."""
 
     def poll(self) -> int | None:
         """Returns the exit code, or None if the process is running."""

@@ -17,7 +17,6 @@ from collections.abc import Mapping, Sequence
 from importlib import import_module
 from multiprocessing.context import ForkServerProcess
 from pathlib import Path
-from typing import Any, cast
 
 from tools.lab import processes as local_processes
 from tools.lab.processes import RunningProcess
@@ -37,7 +36,7 @@ _context.set_forkserver_preload(["__main__", __name__, "tests.support.processes.
 
 
 class ForkedProcess:
-    """The subset of `subprocess.Popen` that tests use."""
+    """Implements `tools.lab.processes.Process` for a child of the fork server."""
 
     def __init__(self, process: ForkServerProcess) -> None:
         self._process = process
@@ -84,7 +83,7 @@ def start_process(
     log_path = directory / (name.replace("/", "-") + ".log")
     output = log_path.open("ab")
     process = _fork(command, {**os.environ, **(environment or {})}, log_path, log_path)
-    return RunningProcess(name, command, log_path, cast("Any", process), output)
+    return RunningProcess(name, command, log_path, process, output)
 
 
 def run(command: Sequence[str | Path], env: Mapping[str, str] | None = None) -> subprocess.CompletedProcess[str]:
