@@ -1,8 +1,12 @@
 # Development targets. Run `make help` to list them.
 # Targets install their dependencies into .venv/ and .tools/. Nothing is installed system-wide.
 
-PYTHON ?= $(shell command -v python3.11 || command -v python3)
 BIN := .venv/bin
+# venv writes this file last, so it is missing if creating the environment was interrupted.
+VENV := $(BIN)/activate
+ifndef PYTHON
+PYTHON := $(if $(wildcard $(VENV)),$(BIN)/python,$(or $(shell tools/find-python),python3))
+endif
 export PATH := $(CURDIR)/.tools/bin:$(PATH)
 # Tests start hundreds of processes. Without cached bytecode, each start would take twice as long.
 unexport PYTHONDONTWRITEBYTECODE
@@ -12,8 +16,6 @@ unexport PYTHONDONTWRITEBYTECODE
 PROTOS := $(shell find proto -mindepth 1 -type d -o -name '*.proto')
 SOURCES := controller federation souverix tools tests client/examples hatch_build.py
 
-# venv writes this file last, so it is missing if creating the environment was interrupted.
-VENV := $(BIN)/activate
 RUNNABLE := .venv/.runnable
 INSTALLED := .venv/.installed
 DOCS_INSTALLED := .venv/.docs-installed
@@ -42,12 +44,14 @@ UV := $(BIN)/python tools/run_uv.py
 UV_INSTALL := $(UV) pip install --quiet --constraint requirements.lock --build-constraint requirements.lock
 INSTALL_TOOLS := @$(PYTHON) tools/install.py
 PYTEST := $(BIN)/pytest --dist loadfile --no-loadscope-reorder
+IN_PROCESS_TESTS := tests/journey tests/fleet tests/simulation tests/scenarios tests/unit
+QUICK_TESTS := smoke or not federation
 
-.PHONY: setup tools browser-files proto lint test test-process sim ground-truth chaos bench demo demo-tools pictures docs lock packages release image clean help
+.PHONY: setup tools browser-files proto lint test test-federation test-all test-tools test-process sim ground-truth chaos bench demo demo-tools pictures docs lock packages release image clean help
 .DEFAULT_GOAL := help
 
 help: ## list all targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 setup: $(INSTALLED) $(GENERATED) ## create .venv with the project (editable) and its development tools
 
@@ -85,15 +89,27 @@ lint: setup ## check style, types, imports between packages, and the .proto file
 	$(BIN)/ruff check $(SOURCES)
 	$(BIN)/ruff format --check $(SOURCES)
 	$(BIN)/mypy $(SOURCES)
-	$(BIN)/shellcheck --external-sources --source-path=SCRIPTDIR .ci/* client/examples/*/*.sh souverix/node/updaters/* deploy/examples/interconnect/interconnect deploy/examples/interconnect/inspect-stir deploy/examples/*/release/*.sh deploy/compose/*.sh deploy/ansible/roles/souverix/files/*.sh deploy/debian/man-page deploy/debian/*.p* deploy/image/build
+	$(BIN)/shellcheck --external-sources --source-path=SCRIPTDIR .ci/* tools/find-python client/examples/*/*.sh souverix/node/updaters/* deploy/examples/interconnect/interconnect deploy/examples/interconnect/inspect-stir deploy/examples/*/release/*.sh deploy/compose/*.sh deploy/ansible/roles/souverix/files/*.sh deploy/debian/man-page deploy/debian/*.p* deploy/image/build
 	$(BIN)/lint-imports
 	buf lint
 	buf format -d --exit-code
 	$(BIN)/python -m tools.breaking
 
-test: setup browser-files ## run the in-process tests, and one end-to-end test with real processes
+test: test-tools ## run the quick tests, and one end-to-end test with real processes
+	$(PYTEST) -n auto -m '$(QUICK_TESTS)' $(IN_PROCESS_TESTS)
+	@echo "Left out: the federation tests (fleet, simulation, several controllers), except for their smoke tests."
+	@echo "  make test-federation   runs those tests"
+	@echo "  make test-all          runs them together with the tests above"
+	@echo "  make test-process      runs the tests that use real processes and sockets"
+
+test-federation: test-tools ## run the in-process tests that `make test` leaves out
+	$(PYTEST) -n auto -m 'not ($(QUICK_TESTS))' $(IN_PROCESS_TESTS)
+
+test-all: test-tools ## run both `make test` and `make test-federation`
+	$(PYTEST) -n auto $(IN_PROCESS_TESTS)
+
+test-tools: setup browser-files
 	$(INSTALL_TOOLS) etcd
-	$(PYTEST) -n auto tests/journey tests/fleet tests/simulation tests/scenarios tests/unit
 
 test-process: setup tools ## run the tests that use real processes and sockets
 	$(PYTEST) -n $(PROCESS_WORKERS) tests/process

@@ -21,8 +21,7 @@ install_packages() {
 set_up_process_tests() {
     install_packages age chromium chromium-headless-shell gnutls-bin haproxy jq libtss2-tcti-swtpm0 opensc \
         openssh-client openssh-server procps python3-venv rpm softhsm2 swtpm swtpm-tools tpm2-tools
-    # Debian builds Python with profile-guided optimization. The first Python in PATH, such as pyenv's, may lack it.
-    make setup tools PYTHON="${PYTHON:-/usr/bin/python3}"
+    make setup tools
 }
 
 # Makes the rest of the stage use this etcd release series, and fails if it cannot be installed.

@@ -38,6 +38,9 @@ TOOLS_BIN = TESTS.parent / ".tools" / "bin"
 #: Only tests in these folders may open sockets and start processes.
 UNCONFINED_FOLDERS = frozenset(TESTS / name for name in ("journey", "process", "release"))
 
+#: All tests in these folders have the `federation` marker.
+FEDERATION_FOLDERS = frozenset(TESTS / name for name in ("fleet", "simulation"))
+
 # etcd 3.5.0 to 3.5.2 can lose acknowledged data when killed under load. Test results with these versions mean
 # nothing.
 ETCD_THAT_LOSES_DATA = re.compile(r"\b3\.5\.[0-2]\b")
@@ -91,6 +94,12 @@ def pytest_sessionstart(session: pytest.Session) -> None:
         patch = pytest.MonkeyPatch()
         patch.setattr("hypothesis.internal.conjecture.providers.is_local_module_file", lambda _: False)
         session.config.add_cleanup(patch.undo)
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Marks the federation tests that are identified by their folder."""
+    if not FEDERATION_FOLDERS.isdisjoint(item.path.parents):
+        item.add_marker(pytest.mark.federation)
 
 
 def pytest_collection_finish() -> None:

@@ -57,6 +57,7 @@ def start_times_s(*daemons: Daemon) -> list[float]:
     return sorted(daemon.restarts[-1][0] for daemon in daemons)
 
 
+@pytest.mark.smoke("Rollouts")
 def test_one_bundle_installs_the_stable_revision(sites: Sites, island: Controller) -> None:
     root = sites.fleet.root
     sites.add_node("n1")

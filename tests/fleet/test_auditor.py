@@ -27,6 +27,7 @@ def read_history(api: Stub) -> set[tuple[str, str]]:
     return {(domain, writer_incarnation) for domain, _, writer_incarnation in streams}
 
 
+@pytest.mark.smoke("Security")
 def test_zone_auditor_sees_only_that_zone(fleet: Fleet) -> None:
     for domain in ("zone", "other"):
         fleet.add_controller(domain).ctl(f"create policy {domain}/sip --config app:port=1 --yes")

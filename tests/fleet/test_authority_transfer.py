@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Any
 
+import pytest
 from google.rpc import error_details_pb2
 from grpc import StatusCode
 from grpc_status import rpc_status
@@ -45,6 +46,7 @@ def claims(at: Controller) -> list[tuple[str, int]]:
     return [(claim.controller, claim.status) for claim in authority(at).claims]
 
 
+@pytest.mark.smoke("Federation")
 def test_authority_moves_to_the_region_and_back(fleet: Fleet) -> None:
     region = fleet.add_controller("region", level="regional")
     zone = fleet.add_controller("zone", region)

@@ -27,6 +27,7 @@ def download(at: Controller, digest: str, offset: int = 0) -> bytes:
     return b"".join(chunk.data for chunk in chunks)
 
 
+@pytest.mark.smoke("Supply chain")
 def test_every_level_serves_the_package_list_and_sbom_of_a_node(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     real_packages = LinuxHost().packages()
     monkeypatch.setattr(SyntheticHost, "packages", lambda _: real_packages)

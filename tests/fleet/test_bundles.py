@@ -34,6 +34,7 @@ def with_flipped_bit(file: Path, offset: int) -> Path:
     return copy
 
 
+@pytest.mark.smoke("Federation")
 def test_nodes_commands_and_results_sync_by_bundle(fleet: Fleet, island: Controller) -> None:
     root = fleet.root
     fleet.add_node("pump-1", island)

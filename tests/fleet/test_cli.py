@@ -333,6 +333,7 @@ def test_drift_explanation_is_printed_as_indented_lines(fleet: Fleet) -> None:
     assert '{"' not in value
 
 
+@pytest.mark.smoke("Supply chain")
 def test_an_unsigned_artifact_states_whether_it_can_be_deployed(fleet: Fleet) -> None:
     ctl = fleet.root.ctl
     options = f"--kind package --component app --digest sha256:{'a' * 64} --component-version"

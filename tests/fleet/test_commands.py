@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from souverix.v1.command_pb2 import DELIVERY_STATE_SUCCEEDED, ListDeliveriesRequest
 from tests.fleet.fleet import Fleet
 
 
+@pytest.mark.smoke("Commands")
 def test_a_command_waits_for_a_partitioned_zone(fleet: Fleet) -> None:
     region = fleet.add_controller("region", level="regional")
     zone = fleet.add_controller("zone", region)

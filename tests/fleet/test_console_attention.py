@@ -28,6 +28,7 @@ def zone(fleet: Fleet) -> Controller:
     return zone
 
 
+@pytest.mark.smoke("Console")
 def test_one_row_counts_the_drifting_nodes_of_all_visible_domains(fleet: Fleet, zone: Controller) -> None:
     user = fleet.add_user("eva", "viewer", "zone")
     earlier = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S}"

@@ -5,6 +5,8 @@ from __future__ import annotations
 import html
 import re
 
+import pytest
+
 from tests.fleet.console import console_page
 from tests.fleet.fleet import Fleet
 from tests.fleet.wide import add_regions
@@ -16,6 +18,7 @@ def boundary_ids(fleet: Fleet, query: str, user: str) -> list[str]:
     return re.findall(r'id="(?:branch/)?([^"]*)"[^>]*class="[^"]*boundary', page)
 
 
+@pytest.mark.smoke("Console")
 def test_a_partitioned_zone_shows_its_link_and_nothing_in_it_is_green(fleet: Fleet) -> None:
     zone = fleet.add_controller("zone")
     fleet.add_node("n1", zone, relay=fleet.add_relay("relay", zone))

@@ -70,6 +70,7 @@ def test_a_restored_region_keeps_the_writes_that_are_durable_at_the_root(
     assert_log_verifies(root)
 
 
+@pytest.mark.smoke("Security")
 def test_a_zone_is_locked_out_before_its_streams_end(fleet: Fleet) -> None:
     region, zone, _ = restore_region(fleet)
     region.ctl(REVOKE_ZONE)

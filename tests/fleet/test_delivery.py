@@ -11,6 +11,7 @@ from souverix.v1 import node_pb2
 from tests.fleet.sites import Sites, format_window
 
 
+@pytest.mark.smoke("Desired state")
 def test_a_policy_without_a_strategy_updates_all_its_nodes_at_once(sites: Sites) -> None:
     pair = sites.add_pair("ams")
     plan = sites.ctl("create policy global/sip --version sip=2.0 --dry-run").out

@@ -27,6 +27,7 @@ def zone_drift(controller: Controller) -> Any:
     return controller.api.GetDomain(request).domain.summary.drift
 
 
+@pytest.mark.smoke("Desired state")
 def test_configuration_drift_is_reported_waived_and_fixed(fleet: Fleet, zone: Controller) -> None:
     root = fleet.root
     assert zone.node("edge-1").drift.state == drift_pb2.DRIFT_STATE_IN_SPEC

@@ -27,6 +27,7 @@ def enroll(zone: Controller, tls: Path, *options: str, code: int = 0) -> Output:
     return run_command(souverix_node, ("enroll", *target, *options), code)
 
 
+@pytest.mark.smoke("Security")
 def test_a_token_enrolls_one_machine_only(fleet: Fleet, zone: Controller, tmp_path: Path) -> None:
     printed = zone.ctl("create token zone --node edge-1").out
     root_ca = fingerprint(TrustFiles.in_directory(fleet.credentials_of("alice")).read().roots[0])

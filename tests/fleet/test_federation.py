@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from grpc import StatusCode
 
 from souverix.v1 import command_pb2, domain_pb2, node_pb2
@@ -9,6 +10,7 @@ from tests.fleet.fleet import ADMIN, Fleet
 from tests.fleet.replication import assert_log_verifies, create_policy, policy_versions, raises_rpc_error, update_policy
 
 
+@pytest.mark.smoke("Federation")
 def test_domains_and_writes_replicate_up_and_down(fleet: Fleet) -> None:
     root, region = fleet.root, fleet.add_controller("region", level="regional")
     zone = fleet.add_controller("zone", region)
@@ -27,6 +29,7 @@ def test_domains_and_writes_replicate_up_and_down(fleet: Fleet) -> None:
         assert_log_verifies(controller)
 
 
+@pytest.mark.smoke("Federation")
 def test_write_is_forwarded_to_the_master_of_record_and_immediately_readable(fleet: Fleet) -> None:
     region = fleet.add_controller("region", level="regional")
     zone = fleet.add_controller("zone", region)

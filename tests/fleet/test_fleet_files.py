@@ -41,6 +41,7 @@ def contents(directory: Path) -> dict[str, str]:
     return {str(file.relative_to(directory)): file.read_text() for file in directory.glob("*/**/*.yaml")}
 
 
+@pytest.mark.smoke("Desired state")
 def test_a_fleet_is_exported_applied_elsewhere_changed_and_pruned(fleet: Fleet) -> None:
     ctl, files = fleet.root.ctl, fleet.directory / "files"
     export_another_federation(fleet, files)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from typing import Any
 
+import pytest
+
 from souverix.v1 import conflict_pb2, domain_pb2, policy_pb2
 from tests.fleet.console import console_page
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
@@ -23,6 +25,7 @@ from tests.process.console.consoles import visible_text
 from tests.support.fakes.slow_memory_link import SlowMemoryLink
 
 
+@pytest.mark.smoke("Federation")
 def test_conflicting_writes_converge_and_the_losing_value_can_be_restored(fleet: Fleet) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     create_policy(zone, "zone/sip", durable_at="global")

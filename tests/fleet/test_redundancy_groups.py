@@ -48,6 +48,7 @@ def get_status(sites: Sites) -> str:
     return sites.ctl("rollout status global/sip", code=None).out
 
 
+@pytest.mark.smoke("Rollouts")
 def test_the_active_node_waits_while_its_standby_is_down(sites: Sites) -> None:
     active, standby = add_grouped_pair(sites)
     sites.start(ONE)

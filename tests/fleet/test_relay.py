@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from souverix.v1 import node_pb2
 from tests.fleet.fleet import Fleet
 from tests.support.stored_reports import last_buffered_report, last_logged_report
 
 
+@pytest.mark.smoke("Commands")
 def test_nodes_behind_a_relay_are_live_and_run_commands(fleet: Fleet) -> None:
     root, relay = fleet.root, fleet.add_relay("relay-1")
     fleet.add_node("edge-1", relay=relay)

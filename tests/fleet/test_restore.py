@@ -70,6 +70,7 @@ def test_writes_from_before_and_after_a_restore_are_merged(fleet: Fleet, domain:
     assert_converged(restored, peer, domain)
 
 
+@pytest.mark.smoke("Federation")
 def test_a_zone_with_an_empty_log_recovers_its_writes_and_command_results(fleet: Fleet, tmp_path: Path) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     node = fleet.add_node("edge-1", zone)

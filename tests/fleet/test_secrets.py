@@ -81,6 +81,7 @@ def export_everything(fleet: Fleet) -> None:
     assert files_leaking(out / "bundle", PUBLIC)
 
 
+@pytest.mark.smoke("Security")
 def test_a_node_secret_is_readable_only_on_that_node(fleet: Fleet, zone: Controller) -> None:
     root, node = fleet.root, fleet.add_node("edge-1", zone)
 

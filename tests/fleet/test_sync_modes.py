@@ -6,6 +6,8 @@ import time
 from datetime import timedelta
 from typing import Any
 
+import pytest
+
 from souverix.v1 import controller_pb2
 from souverix.v1.connectivity_pb2 import SyncBacklog
 from souverix.v1.controller_pb2 import PEER_STATE_DISCONNECTED, PEER_STATE_LIVE, PEER_STATE_SCHEDULED
@@ -45,6 +47,7 @@ def test_periodic_sessions_sync_both_directions_and_close(fleet: Fleet) -> None:
             assert not peer.last_error
 
 
+@pytest.mark.smoke("Federation")
 def test_a_periodic_zone_reports_its_backlog_and_syncs_on_request(fleet: Fleet) -> None:
     zone = add_zone(fleet, "--sync=periodic")
     assert only_peer(zone).state == PEER_STATE_SCHEDULED

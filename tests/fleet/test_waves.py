@@ -18,6 +18,7 @@ SIDES = {"waves": [{"nodeFilter": "labels.side = a"}], "soakTime": "10s"}
 OUTSIDE_99_PERCENT = "n70"
 
 
+@pytest.mark.smoke("Rollouts")
 def test_waves_keep_their_order_in_a_maintenance_window(sites: Sites) -> None:
     """The lab may be updated at any time, and production only in its window. The release fails only in production."""
     zone = sites.fleet.add_controller("zone")

@@ -18,7 +18,9 @@ FLEETS = 10
 INVARIANTS = {f"I{number}" for number in (*range(1, 8), *range(9, 13), *range(15, 43))}
 
 
-@pytest.mark.parametrize("scenario", SCENARIOS)
+@pytest.mark.parametrize(
+    "scenario", [pytest.param(name, marks=() if name == "rollouts" else pytest.mark.smoke) for name in SCENARIOS]
+)
 def test_invariants_hold_for_sample_fleets(scenario: str) -> None:
     summary = run_range(0, FLEETS, scenario=scenario)
     assert not summary.failures, "\n".join(map(str, summary.failures))

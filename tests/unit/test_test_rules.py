@@ -1,4 +1,4 @@
-"""Rules for the tests themselves: they wait for conditions, not for time, and do not import each other."""
+"""Rules for the tests themselves: they never sleep, do not import each other, and have smoke tests."""
 
 from __future__ import annotations
 
@@ -55,3 +55,12 @@ def test_no_test_sleeps(sources: dict[Path, str]) -> None:
 def test_no_module_imports_a_test_module(sources: dict[Path, str]) -> None:
     """Move shared code to a helper module."""
     assert not [path for path, source in sources.items() if IMPORT_OF_A_TEST.search(source)]
+
+
+def test_every_feature_in_the_readme_has_a_smoke_test(sources: dict[Path, str]) -> None:
+    """Mark a short fleet test with `pytest.mark.smoke(AREA)`, so that `make test` runs it."""
+    table = (TESTS.parent / "README.md").read_text().partition("## Features")[2].partition("\n## ")[0]
+    fleet_tests = "".join(source for path, source in sources.items() if TESTS / "fleet" in path.parents)
+    areas = set(re.findall(r"^\| \[(.+?)\]", table, re.MULTILINE))
+    assert "Federation" in areas
+    assert set(re.findall(r'^@pytest\.mark\.smoke\("(.+)"\)', fleet_tests, re.MULTILINE)) == areas

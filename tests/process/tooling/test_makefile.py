@@ -1,7 +1,9 @@
-"""The Makefile recovers from an interrupted run."""
+"""The Makefile chooses a Python, recovers from an interrupted run, and leaves no test out of CI."""
 
 from __future__ import annotations
 
+import re
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -26,3 +28,38 @@ def test_a_half_created_environment_is_completed(target: str, tmp_path: Path) ->
     assert creates_environment()
     (programs / "activate").touch()
     assert not creates_environment()
+
+
+@pytest.mark.parametrize(
+    ("builds", "chosen"),
+    [(["usable", "", "optimized", "optimized"], 2), (["", "usable", "usable"], 1)],
+    ids=["optimized", "unoptimized"],
+)
+def test_the_environment_is_created_with_the_first_optimized_python(
+    builds: list[str], chosen: int, tmp_path: Path
+) -> None:
+    """An empty answer stands for a Python that is too old, or lacks `venv`."""
+    pythons = [tmp_path / str(position) / "python3" for position in range(len(builds))]
+    for python, build in zip(pythons, builds, strict=True):
+        python.parent.mkdir()
+        python.write_text(f"#!/bin/sh\necho {build}\n")
+        python.chmod(0o755)
+
+    path = ":".join(str(python.parent) for python in pythons)
+    found = subprocess.check_output([ROOT / "tools" / "find-python"], env={"PATH": path}, text=True)
+
+    assert found == f"{pythons[chosen]}\n"
+
+
+def test_ci_runs_every_in_process_test_exactly_once() -> None:
+    def collect(target: str) -> list[str]:
+        plan = subprocess.check_output(["make", "--dry-run", target], cwd=ROOT, text=True)
+        (command,) = (line for line in plan.splitlines() if "/pytest " in line)
+        listing = subprocess.check_output([*shlex.split(command), "--collect-only", "--quiet"], cwd=ROOT, text=True)
+        return [line for line in listing.splitlines() if "::" in line]
+
+    targets = re.findall(r"make (test(?:-federation|-all)?);", (ROOT / ".ci" / "run").read_text())
+    quick, remaining = map(collect, targets)
+
+    assert sorted(quick + remaining) == sorted(collect("test-all"))
+    assert len(quick) >= 2 * len(remaining) > 0

@@ -26,6 +26,8 @@ from tests.unit.controller.fleet_visits import Visits, write_node
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import run_controller_tree
 
+pytestmark = pytest.mark.federation
+
 NODE_COUNT = 30
 MAX_VISITED = 8
 SLICE_SIZE = 4

@@ -23,6 +23,8 @@ from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
 from tools.lab.policies import write_policy
 
+pytestmark = pytest.mark.federation
+
 NODE_COUNT = 120
 
 #: Allows for spot checks, group examples, and one node of each group.

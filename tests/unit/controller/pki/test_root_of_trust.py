@@ -17,6 +17,8 @@ from tests.unit.controller.harness import Controller
 from tests.unit.controller.unlinked_federation import run_unlinked_federation
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 
 def trust(root: Ed25519Signer, chain: Path | str) -> TrustSection:
     return TrustSection(root.public_key.hex(), Path("key.pem"), root_chain=str(chain))

@@ -16,6 +16,8 @@ from tests.unit.controller.harness import as_caller
 from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 CURE = "souverixctl federation move"
 
 

@@ -23,6 +23,8 @@ from tests.unit.controller.field_behavior import check_required
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.unlinked_federation import run_unlinked_federation
 
+pytestmark = pytest.mark.federation
+
 SBOM = json.dumps({"bomFormat": "CycloneDX", "specVersion": "1.5", "components": []}).encode()
 DIGEST = sha256_digest(SBOM)
 

@@ -28,6 +28,8 @@ from tests.unit.controller.features.rollouts.rbac_steps import assigned_version
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.unlinked_federation import run_unlinked_federation
 
+pytestmark = pytest.mark.federation
+
 OPERATE, POLICIES, VERSIONS = "can_operate_isolated", "can_modify_policies", "can_deploy_versions"
 ZONE, PARENT = "zone", "global-control"
 ROLLOUT = f"domains/{ZONE}/policies/r"

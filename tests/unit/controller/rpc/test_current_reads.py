@@ -20,6 +20,8 @@ from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.stubs import Stub
 from tools.lab.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.federation
+
 CURRENT = (("souverix-read", "current"),)
 
 #: Node fields that do not depend on policies.

@@ -50,6 +50,8 @@ from tests.unit.controller.single_controllers import expect_rpc_error
 from tests.unit.controller.unlinked_federation import run_unlinked_federation
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 
 @pytest.fixture
 async def root(tmp_path: Path) -> AsyncIterator[Controller]:

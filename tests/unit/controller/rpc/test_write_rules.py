@@ -56,6 +56,8 @@ from tests.unit.controller.rpc.partitioned_zone import (
     run_partitioned_zone,
 )
 
+pytestmark = pytest.mark.federation
+
 NODE = "nodes/n1"
 DOMAIN = f"domains/{ZONE}"
 

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import pytest
+
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import POLICY
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Key
 from tests.unit.controller.linked_federation import ControllerTree
 from tools.lab.waiting import until
+
+pytestmark = pytest.mark.federation
 
 BEHIND_MS = 10_000
 

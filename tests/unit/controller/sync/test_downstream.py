@@ -16,6 +16,8 @@ from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.linked_federation import ControllerTree, ScriptedChild
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 
 async def start_pair(tree: ControllerTree, downstream: DownstreamSection) -> tuple[Controller, Controller]:
     """A parent with these settings for all children, in sync with its child."""

@@ -19,6 +19,8 @@ from tests.unit.controller.harness import PRINCIPAL
 from tests.unit.controller.linked_federation import ControllerTree, ScriptedChild, run_controller_tree
 from tools.lab.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.federation
+
 CREATE = "/souverix.v1.PolicyService/CreatePolicy"
 
 

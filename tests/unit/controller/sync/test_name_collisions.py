@@ -32,6 +32,8 @@ from tests.unit.controller.harness import PRINCIPAL, Controller
 from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
 from tools.lab.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.federation
+
 CLASH = attention_pb2.ATTENTION_KIND_NAME_COLLISION
 
 

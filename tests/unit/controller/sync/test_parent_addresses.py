@@ -5,12 +5,16 @@ from __future__ import annotations
 import dataclasses
 from pathlib import Path
 
+import pytest
+
 from controller.config.sections import ListenSection
 from controller.sync.parent_addresses import RECORD_NAME
 from souverix.v1.replica_pb2 import ReplicaAddresses
 from tests.support.processes.starter import free_port
 from tests.unit.controller.linked_federation import ScriptedChild, run_controller_tree
 from tools.lab.waiting import until
+
+pytestmark = pytest.mark.federation
 
 
 async def test_restarted_child_finds_a_previously_advertised_replica(tmp_path: Path) -> None:

@@ -21,6 +21,8 @@ from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 INTERVAL_S = 900
 
 

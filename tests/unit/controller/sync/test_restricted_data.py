@@ -42,6 +42,8 @@ from tests.unit.controller.sync.blob_steps import (
 )
 from tools.lab.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.federation
+
 
 async def keep(pair: ControllerTree, kind: data_policy_pb2.DataKind) -> None:
     """Declares which data stays in the zone, and waits until the parent knows."""

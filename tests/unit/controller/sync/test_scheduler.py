@@ -7,10 +7,14 @@ import contextlib
 import time
 from unittest.mock import Mock, patch
 
+import pytest
+
 from controller.sync.scheduler import TICK_S, TICKS_PER_ITERATION
 from federation.sync.link.heartbeats import MAX_MISSED_HEARTBEATS
 from federation.sync.settings import HEARTBEAT_MS
 from tests.unit.controller.linked_federation import ControllerTree
+
+pytestmark = pytest.mark.federation
 
 HEARTBEAT_S = HEARTBEAT_MS / 1000
 

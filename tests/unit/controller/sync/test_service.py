@@ -16,6 +16,8 @@ from souverix.internal.v1 import sync_pb2
 from tests.unit.controller.linked_federation import ControllerTree, ScriptedChild
 from tools.lab.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.federation
+
 MANY = MIN_REPLAY_EVENTS + 1
 
 

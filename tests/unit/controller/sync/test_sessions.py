@@ -18,6 +18,8 @@ from tests.support.fakes.memory_channel import MemoryLink
 from tests.unit.controller.linked_federation import ControllerTree, ScriptedChild
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 
 async def test_child_learns_its_tree_position_at_first_contact(pair: ControllerTree) -> None:
     record = pair["zone"].replica.state.authority.records["zone"]

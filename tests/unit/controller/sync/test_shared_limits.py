@@ -8,6 +8,8 @@ from contextlib import contextmanager
 from typing import Any
 from unittest.mock import AsyncMock, patch
 
+import pytest
+
 from controller.eventlog.recent_commits import RecentCommits
 from controller.replica.replica import MAX_CONCURRENT_READS
 from controller.sync.fork_repair import MAX_OPEN_SEARCHES
@@ -18,6 +20,8 @@ from federation.sync.link.transport import MAX_WAITING_FRAMES
 from souverix.internal.v1 import sync_pb2
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import ControllerTree, ScriptedChild
+
+pytestmark = pytest.mark.federation
 
 
 @contextmanager

@@ -17,6 +17,8 @@ from tests.support.builders.components import running_app
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.linked_federation import ControllerTree
 
+pytestmark = pytest.mark.federation
+
 REPORT = Key("zone", "nodes/n1", ACTUAL_STATE)
 
 

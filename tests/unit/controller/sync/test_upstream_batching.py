@@ -20,6 +20,8 @@ from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.linked_federation import ControllerTree, ScriptedChild
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 T = TypeVar("T")
 
 ROLLOUT_KEY = DomainRollout("zone", "global", "policies/app").key_in("zone")

@@ -24,6 +24,8 @@ from souverix.v1 import audit_pb2, policy_pb2, stream_pb2
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.unlinked_federation import UnlinkedFederation, run_unlinked_federation
 
+pytestmark = pytest.mark.federation
+
 AUDIT, LOG = "LANE_AUDIT", "LANE_UNSPECIFIED"
 
 

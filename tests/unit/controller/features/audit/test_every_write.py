@@ -42,6 +42,8 @@ from tests.unit.controller.unlinked_federation import UnlinkedFederation, run_un
 from tools.lab.swtpm import Manufacturer
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 #: Their side effects change no resource: they wake the controller's own work, or record the caller's trust bundle.
 UNAUDITED = ("SyncNow", "RequestSecretKey", "GetTrustBundle")
 #: They change nothing either. The tests of tunnels check their entries.

@@ -39,6 +39,8 @@ from tests.unit.controller.neighbours import request_for
 from tests.unit.controller.single_controllers import serve_root
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 NORA = (("souverix-principal", "user:nora"),)
 
 

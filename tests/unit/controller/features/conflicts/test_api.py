@@ -23,6 +23,8 @@ from tests.unit.controller.features.conflicts.conflicting_pair import POLICY, Co
 from tests.unit.controller.harness import as_caller
 from tests.unit.controller.unlinked_federation import run_unlinked_federation
 
+pytestmark = pytest.mark.federation
+
 OPEN = conflict_pb2.CONFLICT_STATE_OPEN
 
 

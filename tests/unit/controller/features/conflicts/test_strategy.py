@@ -16,6 +16,8 @@ from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.unlinked_federation import run_unlinked_federation
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 LAST_WRITE_WINS = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
 MASTER_WINS = domain_pb2.CONFLICT_STRATEGY_MASTER_WINS
 ZONE = POLICY.domain

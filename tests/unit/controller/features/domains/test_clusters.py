@@ -19,6 +19,8 @@ from tests.unit.controller.linked_federation import run_controller_tree
 from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 SUMMARY = domain_pb2.DOMAIN_VIEW_SUMMARY
 
 

@@ -20,6 +20,8 @@ from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 CONTINUOUS, PERIODIC, MANUAL = ({"mode": f"SYNC_MODE_{mode}"} for mode in ("CONTINUOUS", "PERIODIC", "MANUAL"))
 
 

@@ -49,6 +49,8 @@ from tests.unit.controller.rpc.neighbours import (
 from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 #: Sorts before `OURS`, so a lookup without a domain finds this one first.
 OTHER = "other"
 GATEWAY = "nodes/gw-1"

@@ -27,6 +27,8 @@ from tests.unit.controller.linked_federation import ControllerTree, run_controll
 from tests.unit.controller.neighbours import run_neighbours
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 KEY, OTHER_KEY = Ed25519Signer.generate(), Ed25519Signer.generate()
 ALICE = as_caller()
 

@@ -49,6 +49,8 @@ from tests.unit.controller.rpc.partitioned_zone import ADMIN, FLEET_ADMIN, ZONE,
 from tests.unit.controller.single_controllers import serve_root
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 ALICE = as_caller()
 CURRENT = (("souverix-read", "current"),)
 

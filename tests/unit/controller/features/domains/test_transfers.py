@@ -11,6 +11,8 @@ from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.unlinked_federation import UnlinkedFederation, run_unlinked_federation
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 
 @pytest.fixture
 async def federation(tmp_path: Path) -> AsyncIterator[UnlinkedFederation]:

@@ -35,6 +35,8 @@ from tests.unit.tpm.certificate_shapes import CA, EK, CertifiedKey, padding_exte
 from tools.lab.swtpm import Manufacturer
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 
 def key(number: int) -> str:
     return hashlib.sha256(str(number).encode()).hexdigest()

@@ -25,6 +25,8 @@ from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import run_controller_tree
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 BYPASS, CONTROL = graph_pb2.EDGE_TYPE_BYPASS, graph_pb2.EDGE_TYPE_CONTROL
 GATEWAYS, CORES = "groups/zone-1/r1/gateway", "groups/zone-2//core"
 

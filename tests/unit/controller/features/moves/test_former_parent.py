@@ -31,6 +31,8 @@ from tests.unit.controller.harness import PRINCIPAL, Controller
 from tests.unit.controller.linked_federation import ControllerTree
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 OWN, DESIRED = Key("zone", "policies/own", POLICY), Key("zone", "nodes/n1", DESIRED_STATE)
 
 

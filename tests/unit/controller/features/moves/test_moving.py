@@ -39,6 +39,8 @@ from tests.unit.controller.harness import PRINCIPAL
 from tests.unit.controller.linked_federation import ControllerTree
 from tools.lab.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.federation
+
 
 async def test_move_preserves_acknowledged_writes_and_history(tree: ControllerTree) -> None:
     root, zone = tree["global"], tree["zone"]

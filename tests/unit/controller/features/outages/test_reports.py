@@ -21,6 +21,8 @@ from tests.unit.controller.linked_federation import run_controller_tree
 from tests.unit.controller.neighbours import Neighbours, request_for
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 ZONE = "zone-a"
 NAME = f"domains/{ZONE}"
 ENDS = (ZONE, "region")

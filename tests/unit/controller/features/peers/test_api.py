@@ -22,6 +22,8 @@ from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 from tests.unit.controller.unlinked_federation import UnlinkedFederation, run_unlinked_federation
 
+pytestmark = pytest.mark.federation
+
 
 @pytest.fixture
 async def federation(tmp_path: Path) -> AsyncIterator[UnlinkedFederation]:

@@ -6,6 +6,8 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from controller.content.blobs import BlobStore
 from controller.sync.bundle.exporter import ExportOptions, open_exporter
 from controller.sync.bundle.importer import MAX_PROPOSAL_BYTES, MAX_PROPOSALS_IN_FLIGHT
@@ -26,6 +28,8 @@ from tests.unit.controller.unlinked_federation import run_unlinked_federation
 from tools.lab.channels import open_channel
 from tools.lab.stubs import Stub
 from tools.lab.waiting import DEADLINE_S, until
+
+pytestmark = pytest.mark.federation
 
 IMPORT = "souverix.v1.ControllerService/ImportBundle"
 

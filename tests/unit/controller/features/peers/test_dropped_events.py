@@ -26,6 +26,8 @@ from tests.unit.controller.harness import Controller
 from tests.unit.controller.unlinked_federation import run_unlinked_federation
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 ZONE = "edge-zone-a1"
 STREAM = StreamId(ZONE, Origin("zone", "1"), Lane.CONTROL)
 

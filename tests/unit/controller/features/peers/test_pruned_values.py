@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
+import pytest
+
 from controller.errors.exceptions import JournalError
 from federation.events.aspects import NODE_SPEC, STREAM_REVOKED
 from federation.events.identifiers import Key, Lane, StreamId
@@ -14,6 +16,8 @@ from souverix.v1 import node_pb2
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.unlinked_federation import run_unlinked_federation
 from tools.lab.waiting import until
+
+pytestmark = pytest.mark.federation
 
 KEY = Key("zone", "nodes/n1", NODE_SPEC)
 

@@ -15,6 +15,8 @@ from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.unlinked_federation import UnlinkedFederation, run_unlinked_federation
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 POLICY = Key("edge-zone-a1", "policies/base", aspects.POLICY)
 
 

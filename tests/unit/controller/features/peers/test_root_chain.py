@@ -15,6 +15,8 @@ from souverix.v1 import signing_key_pb2
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.unlinked_federation import UnlinkedFederation, run_unlinked_federation
 
+pytestmark = pytest.mark.federation
+
 Chain = Sequence[signing_key_pb2.RootKeyRotation]
 
 

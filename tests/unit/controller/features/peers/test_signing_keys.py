@@ -21,6 +21,8 @@ from souverix.v1 import controller_pb2, node_pb2, signing_key_pb2
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.unlinked_federation import UnlinkedFederation, run_unlinked_federation
 
+pytestmark = pytest.mark.federation
+
 ZONE = "edge-zone-a1"
 ZONE_CONTROL = f"{ZONE}-control"
 

@@ -54,6 +54,8 @@ from tests.unit.controller.rpc.partitioned_zone import (
     run_partitioned_zone,
 )
 
+pytestmark = pytest.mark.federation
+
 NODE = "nodes/n1"
 PINNED: dict[str, Any] = {"tags": ["pci"]}
 MINE = {"target_version": "mine"}

@@ -23,6 +23,8 @@ from tests.support.builders.components import app
 from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.rpc.partitioned_zone import ADMIN, OPERATOR, ZONE, PartitionedZone, run_partitioned_zone
 
+pytestmark = pytest.mark.federation
+
 NODE = "nodes/n1"
 BUILT_IN_LABELS = {"souverix/node.id": "n1", "souverix/node.domain": ZONE}
 FILES: dict[str, Any] = {"souverix/files": {"a": ""}}

@@ -45,6 +45,8 @@ from tests.unit.controller.rpc.partitioned_zone import FLEET_ADMIN, ZONE, run_pa
 from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 UPSTREAM = "domains/global/policies/r1"
 GATED = {"needs_approval": True}
 DENIED, REFUSED = grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.FAILED_PRECONDITION

@@ -35,6 +35,8 @@ from tests.unit.controller.harness import Controller
 from tests.unit.controller.rpc.partitioned_zone import FLEET_ADMIN, ZONE, run_partitioned_zone
 from tests.unit.controller.single_controllers import expect_rpc_error
 
+pytestmark = pytest.mark.federation
+
 ALL = "domains/zone/policies/all"
 
 

@@ -44,6 +44,8 @@ from tests.unit.controller.rpc.partitioned_zone import FLEET_ADMIN, ZONE, run_pa
 from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 UPSTREAM, SHARE = "domains/global/policies/up", "domains/zone/policies/global.up"
 DENIED = grpc.StatusCode.PERMISSION_DENIED
 

@@ -24,6 +24,8 @@ from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
 from tools.benchmarks.growth.million import rollout_zone
 
+pytestmark = pytest.mark.federation
+
 ZONES = ("a", "b")
 NODES = 96
 

@@ -24,6 +24,8 @@ from tests.unit.controller.features.rotation.rotation_tree import REGION, ROOT, 
 from tools.lab.rotation import FINISH, SWITCH
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 
 @pytest.fixture
 async def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RotationTree]:

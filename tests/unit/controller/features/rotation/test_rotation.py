@@ -48,6 +48,8 @@ from tests.unit.controller.features.rotation.rotation_tree import (
 from tools.lab.rotation import FINISH, SWITCH, Operator
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 WITHDRAWN = "CERTIFICATE_AUTHORITY_WITHDRAWN"
 
 

@@ -44,6 +44,8 @@ from tools.lab.channels import open_channel
 from tools.lab.rotation import FINISH, SWITCH, Operator
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 CHILD = f"{ZONE}-control"
 
 

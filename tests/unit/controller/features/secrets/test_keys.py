@@ -36,6 +36,8 @@ from tests.unit.controller.harness import PRINCIPAL, Controller
 from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 NODE_KEY, VALUE = X25519PrivateKey.generate(), "correct horse"
 
 

@@ -34,6 +34,8 @@ from tests.unit.controller.single_controllers import expect_rpc_error
 from tests.unit.controller.sync.blob_steps import acknowledged_sequence, write_inventory
 from tools.lab.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.federation
+
 DOCUMENT = cyclonedx_sbom()
 DIGEST = sha256_digest(DOCUMENT)
 

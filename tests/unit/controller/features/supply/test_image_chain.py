@@ -27,6 +27,8 @@ from tests.unit.controller.linked_federation import run_controller_tree
 from tests.unit.controller.rpc.neighbours import ADMIN
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 BUILDER = CryptoSigner.generate_ed25519()
 SIGNER = trusted_signer(BUILDER, artifact_pb2.SIGNER_USE_PAYLOAD)
 BLOBS = Blobs()

@@ -29,6 +29,8 @@ from tests.unit.controller.rpc.neighbours import (
 )
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 CONTENT = b"the content of an artifact"
 DIGEST = sha256_digest(CONTENT)
 

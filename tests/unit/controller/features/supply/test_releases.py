@@ -34,6 +34,8 @@ from tests.unit.controller.single_controllers import expect_rpc_error, serve_roo
 from tests.unit.controller.unlinked_federation import run_unlinked_federation
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 A, B, C = (sha256_digest(content) for content in (b"a", b"b", b"c"))
 FOR_EVER = "releases are immutable"
 V2 = node_pb2.DesiredState(components=app("2.0"))

@@ -33,6 +33,8 @@ from tests.unit.controller.readmodel import column_checks
 from tests.unit.controller.readmodel.store.stored_state import MemoryLog, StoredState, create_store
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 ZONE = "zone"
 NODES = ("nodes/a", "nodes/b", "nodes/c")
 ACTIVE = lifecycle_pb2.LifecycleState(phase=LifecycleStage.ACTIVE.phase, state=LifecycleStage.ACTIVE.state)

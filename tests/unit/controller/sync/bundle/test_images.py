@@ -25,6 +25,8 @@ from tests.unit.controller.linked_federation import ControllerTree, run_controll
 from tests.unit.controller.rpc.neighbours import ADMIN, OURS, THEIRS
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 
 @pytest.fixture
 async def tree(tmp_path: Path) -> AsyncIterator[ControllerTree]:

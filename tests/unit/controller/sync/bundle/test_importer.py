@@ -30,6 +30,8 @@ from tests.unit.controller.harness import Controller
 from tests.unit.controller.unlinked_federation import UnlinkedFederation, run_unlinked_federation
 from tests.unit.formats.bundle_files import manifest_of, with_manifest
 
+pytestmark = pytest.mark.federation
+
 Chain = Sequence[signing_key_pb2.RootKeyRotation]
 ZONE, ZONE_CONTROL = "zone", "zone-control"
 DAY_MS = 86_400_000

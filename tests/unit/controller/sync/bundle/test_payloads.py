@@ -22,6 +22,8 @@ from tests.unit.controller.harness import Controller
 from tests.unit.controller.unlinked_federation import run_unlinked_federation
 from tools.lab.policies import write_policy
 
+pytestmark = pytest.mark.federation
+
 ZONE = "edge-a1"
 EXISTS = records_pb2.Existence(exists=True)
 

@@ -29,6 +29,8 @@ from tests.unit.controller.sync.blob_steps import (
 )
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 
 def get_path(controller: Controller, digest: str) -> Path:
     name = digest.partition(":")[2]

@@ -31,6 +31,8 @@ from tests.unit.controller.linked_federation import run_controller_tree
 from tests.unit.controller.sync.blob_steps import write_domain_description
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 GO = fir_advisory("G", 2, "Go")
 
 

@@ -37,6 +37,8 @@ from tests.unit.controller.rpc.neighbours import ALICE, OURS, bind_alice
 from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 REFUSED = "web 1 is affected by CVE-2026-1001 (high), but the severity limit of domain global is medium"
 
 

@@ -48,6 +48,8 @@ from tests.unit.controller.rpc.neighbours import write_record as write
 from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 LOG4SHELL = osv_record(
     "GHSA-aaaa",
     osv_affected("Maven", "org.apache.logging.log4j:log4j-core", "introduced=2.0 fixed=2.15.0"),

@@ -52,6 +52,8 @@ from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, OURS, THEIRS, ser
 from tests.unit.controller.single_controllers import FEATURES, expect_rpc_error, serve_root
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 
 @pytest.fixture
 async def root(tmp_path: Path) -> AsyncIterator[Controller]:

@@ -29,6 +29,8 @@ from tests.unit.controller.linked_federation import ScriptedChild, run_controlle
 from tests.unit.controller.sync.blob_steps import write_domain_description
 from tools.lab.waiting import until
 
+pytestmark = pytest.mark.federation
+
 
 async def run_on(zone: Controller, node: str, version: str) -> None:
     await add_node(zone, node)
