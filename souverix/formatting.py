@@ -46,6 +46,14 @@ def format_whole_duration(seconds: float) -> str:
     return f"{int(seconds / _UNITS_S[unit])}{unit}"
 
 
+def format_duration_in_words(seconds: float) -> str:
+    """Formats a duration for a sentence, rounded down to a whole number of one unit: "1 minute", "17 hours"."""
+    if seconds < _UNITS_S["m"]:
+        return "less than a minute"
+    unit = _choose_unit(seconds)
+    return format_count(int(seconds / _UNITS_S[unit]), {"d": "day", "h": "hour", "m": "minute"}[unit])
+
+
 def format_exact_duration(seconds: float) -> str:
     """Formats a configured duration without rounding, in the largest unit that divides it: "90s", "15m", "7d"."""
     unit = next((unit for unit in "dhm" if seconds and seconds % _UNITS_S[unit] == 0), "s")

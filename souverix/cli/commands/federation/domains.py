@@ -6,12 +6,14 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import click
+from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.air_gap import describe_air_gap, format_changes
 from souverix.cli.confirmation import Subtree
 from souverix.cli.documents import read_resource
 from souverix.cli.editing import add_edit, add_label
+from souverix.cli.output.output import styled
 from souverix.cli.output.sizes import parse_size
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import parse_duration, parse_time
@@ -22,9 +24,10 @@ from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait, check_fields
 from souverix.client import Client
 from souverix.client.errors import BadInput
+from souverix.client.headline import build_headline, format_sentences
 from souverix.formatting import format_count
 from souverix.settings.options import combined, option
-from souverix.v1 import child_limit_pb2, data_policy_pb2, domain_pb2
+from souverix.v1 import child_limit_pb2, controller_pb2, data_policy_pb2, domain_pb2
 
 #: The options that configure automatic quarantine.
 _quarantine_options = combined(
@@ -287,6 +290,25 @@ def fetch_domains(
         domain=domain, include_subtree=subtree, view=domain_pb2.DOMAIN_VIEW_SUMMARY, **fields
     )
     return session.connection.fetch_all(request, limit)
+
+
+def print_headline(session: Session, domains: Sequence[domain_pb2.Domain], as_of_time: Timestamp | None = None) -> None:
+    """Prints what is known about the subtrees in `domains`, unless the output is meant for scripts.
+
+    Args:
+        session: The CLI session.
+        domains: Unfiltered domains in the SUMMARY view, parents first.
+        as_of_time: The time of a point-in-time query.
+    """
+    output = session.output
+    if not domains or not output.is_table or output.rows_only:
+        return
+    site = session.connection.call(controller_pb2.GetSiteRequest())
+    headline = build_headline(domains, site, as_of_time)
+    output.line(styled(format_sentences(*headline.status), "bold"))
+    for warning in headline.warnings.values():
+        output.line(styled(format_sentences(warning), "yellow"))
+    output.line()
 
 
 def with_cluster_members(domain: domain_pb2.Domain) -> domain_pb2.Domain:

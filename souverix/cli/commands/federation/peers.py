@@ -18,7 +18,7 @@ from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.air_gap import describe_air_gap, format_changes
 from souverix.cli.commands.federation.authority import format_autonomy, format_sync_strategy, retire, transfer
 from souverix.cli.commands.federation.controllers import format_lease
-from souverix.cli.commands.federation.domains import fetch_domains
+from souverix.cli.commands.federation.domains import fetch_domains, print_headline
 from souverix.cli.commands.federation.moves import move
 from souverix.cli.commands.federation.recovery import confirm_membership
 from souverix.cli.commands.federation.verification import diff_state, replay_log
@@ -306,6 +306,7 @@ def status(session: Session, domain: str) -> None:
     for payload in controller_status.missing_payloads:
         session.output.line(f"payload {payload.digest} is missing: {payload.reason}")
     session.output.line()
+    print_headline(session, topology.domains)
     for tree in build_domain_trees(topology.domains, peers.peers):
         session.output.show(tree)
 

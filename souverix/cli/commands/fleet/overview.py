@@ -13,7 +13,7 @@ from rich.text import Text
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands import projections
-from souverix.cli.commands.federation.domains import fetch_domains, with_cluster_members
+from souverix.cli.commands.federation.domains import fetch_domains, print_headline, with_cluster_members
 from souverix.cli.output.output import styled
 from souverix.cli.output.table import Minor
 from souverix.cli.results import (
@@ -88,7 +88,7 @@ def get_overview(session: Session, target: str, domain: str | None, watch: bool,
     """Show node counts by connectivity, phase, health, version and drift for a domain and its subdomains.
 
     Without DOMAIN, all domains are shown. Each row includes the domain's subdomains, and a cluster includes its
-    members.
+    members. Unless you filter the nodes, a headline sums up the table.
 
     CONTROLLER is the state of the link from this controller to the domain's controller. Nodes behind an unreachable
     controller are UNKNOWN. A controller that syncs periodically and is on schedule is EDGE_CACHED, and its nodes are
@@ -106,7 +106,10 @@ def get_overview(session: Session, target: str, domain: str | None, watch: bool,
         _watch_overview(session, domain, selection["node_filter"])
         return
     reply = fetch_domains(session, domain, limit, **selection)
-    present_rows(session, reply, COLUMNS, [*map(with_cluster_members, reply.domains)], "no domains")
+    rows = [*map(with_cluster_members, reply.domains)]
+    if not selection["node_filter"]:
+        print_headline(session, rows, selection["as_of_time"])
+    present_rows(session, reply, COLUMNS, rows, "no domains")
     print_data_age(session, reply)
 
 
@@ -130,6 +133,8 @@ def _watch_overview(session: Session, domain: str, node_filter: str | None) -> N
             has_changed = True
         elif has_changed:
             parents_first = sorted(domains.values(), key=lambda domain: list(domain.path))
+            if not node_filter:
+                print_headline(session, parents_first)
             show_table(session, COLUMNS, parents_first, "no domains")
             session.output.line()
             has_changed = False
