@@ -20,7 +20,7 @@ from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Re
 from starlette.routing import Match, Route
 
 from souverix.client import ApiError, AsyncClient, BadInput, ClientError, StatusCode
-from souverix.client.absences import MAX_NAMED_SITES, describe_problem
+from souverix.client.absences import MAX_NAMED_SITES, describe_problem, is_on_schedule
 from souverix.client.gauges import format_gauges
 from souverix.client.rollouts import count_wave_nodes
 from souverix.client.software import declared_versions, format_versions, reported_versions
@@ -173,9 +173,9 @@ class Renderer:
             "AUTONOMY_LABELS": display.AUTONOMY_LABELS,
             "link_status": connectivity,
             "describe_problem": describe_problem,
+            "is_on_schedule": is_on_schedule,
             "MAX_NAMED_SITES": MAX_NAMED_SITES,
             "ACTIONS": ACTIONS,
-            "mode_bar": charts.draw_mode_bar,
             "progress_bar": charts.draw_progress_bar,
             "fraction_bar": charts.draw_fraction_bar,
             "percent": display.format_percent,

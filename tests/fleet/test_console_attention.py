@@ -35,10 +35,10 @@ def test_one_row_counts_the_drifting_nodes_of_all_visible_domains(fleet: Fleet, 
     fleet.partition(zone)
     fleet.advance(seconds=120)
 
-    for url in ("/", QUEUE):
+    for url, mark in (("/", 'title="From 2m ago">last known'), (QUEUE, "Includes last known data")):
         page = console_page(fleet, url).text
         assert "5 nodes in 2 domains have drifted" in page
-        assert "Includes last known data" in page
+        assert mark in page
         assert "The link to zone-control is down" in page
     assert "5 nodes in 2 domains have drifted" in console_page(fleet, f"{QUEUE}?at={earlier}").text
     assert console_page(fleet, f"{QUEUE}?export=page").text.count(",node drift,") == 3
@@ -81,7 +81,8 @@ def test_the_empty_queue_of_a_partitioned_zone_is_not_an_all_clear(fleet: Fleet)
         for path in ("", "/attention"):
             page = read(path + query)
             assert "No known items." in page
-            assert "Items may be missing: zone is out of sync (last sync 2m ago)" in page
+            assert "Items may be missing" in page
+        assert "Items may be missing: zone is out of sync (last sync 2m ago)" in read(f"/attention{query}")
 
     check_warnings("")
     assert "its data may be stale or missing" in fleet.root.ctl("get attention --domain zone").err

@@ -85,8 +85,9 @@ def test_both_sides_show_the_replay_and_estimate_its_end(fleet: Fleet) -> None:
     for page in (read_zone(fleet), read_zone(fleet, zone)):
         assert "↻ replaying" in page
         assert re.search(r"Replay done in [<\d ]+m [\d,]+ of [\d,]+ events", page)
-    overview = visible_text(console_page(fleet, "/")).partition("Nodes ●")[0]
-    assert "continuous catching up" in overview
+    overview = visible_text(console_page(fleet, "/")).partition("Legend")[0]
+    assert "1 site is catching up" in overview
+    assert re.search("catching up .*zone local authority", overview.partition("Fleet state")[2])
     assert not re.search("disconnected domains|unreachable|out of contact", overview)
     replaying, api = connectivity_pb2.CONNECTIVITY_MODE_REPLAYING, fleet.root.api
     basic = api.GetDomain(domain_pb2.GetDomainRequest(name="domains/zone")).domain

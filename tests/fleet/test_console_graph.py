@@ -19,7 +19,7 @@ def boundary_ids(fleet: Fleet, query: str, user: str) -> list[str]:
 
 
 @pytest.mark.smoke("Console")
-def test_a_partitioned_zone_shows_its_link_and_nothing_in_it_is_green(fleet: Fleet) -> None:
+def test_a_partitioned_zone_shows_its_link_and_only_last_known_states(fleet: Fleet) -> None:
     zone = fleet.add_controller("zone")
     fleet.add_node("n1", zone, relay=fleet.add_relay("relay", zone))
     fleet.advance(seconds=15)
@@ -29,13 +29,61 @@ def test_a_partitioned_zone_shows_its_link_and_nothing_in_it_is_green(fleet: Fle
     fleet.root.ctl("create policy global/base --config app:port=1 --yes")
     fleet.advance(seconds=200)
 
-    for colour, shade in {"connectivity": "was live", "health": "unknown"}.items():
+    for colour, shade in {"connectivity": "was live", "health": "was healthy"}.items():
         page = console_page(fleet, f"/?colour={colour}&selected=nodes/n1")
-        assert re.search(f'title="n1: {shade}"[^>]*><span class="symbol shade-unknown"', page.text)
+        assert re.search(f'title="n1: {shade}"[^>]*><span class="symbol [a-z-]+ muted"', page.text)
     text = visible_text(page)
-    assert re.search(r"continuous disconnected lag 3m ↓ [1-9]\d* queued zone local", text)
-    assert "Master-of-record zone-control Autonomy full" in text
+    assert re.search(r"disconnected ↓ [1-9]\d* queued zone local", text)
     assert "Showing the last known state, from 3m ago" in text
+
+
+def test_a_node_that_never_reported_does_not_pass_for_last_known_healthy(fleet: Fleet) -> None:
+    zone = fleet.add_controller("zone")
+    fleet.add_node("n1", zone)
+    zone.ctl("create node silent --domain zone")
+    fleet.advance(seconds=15)
+    fleet.partition(zone)
+    fleet.advance(seconds=60)
+
+    page = console_page(fleet, "/?colour=health").text
+    assert 'title="silent: unknown"' in page
+    assert 'aria-label="was healthy 50 %, unknown 50 %"' in page
+
+
+def test_the_console_and_the_cli_have_the_same_headline(fleet: Fleet) -> None:
+    region = fleet.add_controller("region", level="regional")
+    zone = fleet.add_controller("zone", region)
+    fleet.add_node("n1", region)
+    fleet.add_node("n2", zone)
+    fleet.advance(seconds=15)
+    fleet.partition(zone)
+    fleet.advance(seconds=130)
+
+    status = "1 site is autonomous. 1 node is live, and 1 was healthy 2 minutes ago."
+    warning = "zone has been disconnected for 2 minutes."
+    for path in ("/", "/?collapsed=domains/region"):
+        text = re.sub(r"<[^>]+>", "", console_page(fleet, path).text)
+        assert f"{status} {warning}" in " ".join(text.split())
+    for command in ("get overview", "federation status"):
+        assert f"{status}\n{warning}\n" in fleet.root.ctl(command).out
+    assert zone.ctl("get overview zone").out.startswith(
+        "zone is autonomous. 1 node is live.\nzone has been disconnected from region for 2 minutes.\n"
+    )
+    assert fleet.root.ctl("get overview --as-of 130s").out.startswith("All 2 nodes were live.\n")
+    for options in ("-o csv", "--filter id=n1"):
+        assert "autonomous." not in fleet.root.ctl(f"get overview {options}").out
+
+
+def test_a_card_shows_the_master_of_record_and_the_autonomy_only_if_they_are_unusual(fleet: Fleet) -> None:
+    fleet.add_controller("zone")
+    fleet.root.ctl("create domain lab --parent global")
+    assert not re.search("Master-of-record|Autonomy", visible_text(console_page(fleet, "/")))
+
+    fleet.root.ctl("set authority zone --autonomy isolated")
+    fleet.root.ctl("federation transfer-authority zone --to global-control")
+    fleet.advance(seconds=15)
+
+    assert "Master-of-record global-control Autonomy nodes" in visible_text(console_page(fleet, "/"))
 
 
 def test_a_zone_viewer_can_outline_an_inherited_policy(fleet: Fleet) -> None:
@@ -93,5 +141,5 @@ def test_a_collapsed_air_gapped_region_does_not_hide_a_disconnected_zone(fleet: 
     fleet.advance(seconds=20)
 
     text = visible_text(console_page(fleet, "/?collapsed=domains/region"))
-    assert "manual air-gapped" in text
+    assert "air-gapped, as of" in text
     assert "subdomain offline" in text

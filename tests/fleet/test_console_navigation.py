@@ -114,7 +114,7 @@ def test_granting_access_leads_to_a_working_user_token(fleet: Fleet) -> None:
     result = console_page(fleet, "/do/create-user-token?user=bob", {}).text
     fleet.ctl("--context", "bob", "auth", "join", re.findall(r"<pre>(\S+)</pre>", result)[0])
 
-    assert "in global" in console_page(fleet, "/", user="bob").text
+    assert "<title>global " in console_page(fleet, "/", user="bob").text
 
 
 @pytest.mark.parametrize(

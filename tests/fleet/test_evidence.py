@@ -194,8 +194,8 @@ def test_the_heat_map_does_not_rule_out_drift_on_unknown_nodes(fleet: Fleet, zon
     fleet.add_node("n2", zone).stop()
     fleet.advance(seconds=5)
     page = console_page(fleet, "/domains/zone").text
-    assert set(re.findall(r'"heat note">([^<]*)', page)) == {"none*"}
-    assert "* The drift of some nodes is unknown." in page
+    assert set(re.findall(r'"heat note">([^<]*)', page)) == {"none known"}
+    assert "The drift of some nodes is unknown." in page
 
 
 def test_a_standby_knows_that_a_full_log_pauses_reports(

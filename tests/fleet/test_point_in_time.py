@@ -75,4 +75,4 @@ def test_console_suggests_subdomains_when_a_historical_query_is_too_large(
         page = console_page(fleet, f"{path}?at={timestamp}").text
         assert "more than 20 nodes" in page
         assert '<a href="/domains/small?at=' in page
-    assert "0 nodes" in visible_text(console_page(fleet, f"/domains/small?at={timestamp}"))
+    assert "No nodes were registered" in visible_text(console_page(fleet, f"/domains/small?at={timestamp}"))

@@ -42,7 +42,10 @@ def assert_console_warns_about(fleet: Fleet, *sites: str) -> None:
         assert len(warnings) == bool(sites), name
         assert ('id="stale-counts">' in page) == bool(sites), name
     assert ("*" in console_page(fleet, "/menu-counts?domain=global").text) == bool(sites)
-    assert ("may be missing" in console_page(fleet, "/").text) == bool(sites)
+    overview = console_page(fleet, "/").text
+    assert ("may be missing" in overview) == bool(sites)
+    assert find_sites(strip_tags(" ".join(re.findall(r'<p class="warn">(.*?)</p>', overview, re.DOTALL)))) == set(sites)
+    assert overview.count('class="edge sync is-down"') == len(sites)
 
 
 def test_only_overdue_and_disconnected_sites_cause_warnings(fleet: Fleet) -> None:

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 
 from markupsafe import Markup, escape
 
-from souverix.console.display import MODES, ModeStyle, format_percent
-from souverix.v1.domain_pb2 import ModeCount
+from souverix.console.display import format_percent
 
 #: Chart width in SVG units. The browser scales the chart to fit.
 WIDTH = 1000
@@ -20,19 +18,15 @@ HEIGHT = 100
 #: Minimum width of a bar segment, so that small fractions stay visible.
 MIN_WIDTH = 4
 
-
-def draw_mode_bar(counts: Iterable[ModeCount]) -> Markup:
-    """Draws a stacked bar of node counts by connectivity mode, with the percentages in its accessible label."""
-    by_style = Counter[ModeStyle]()
-    for entry in counts:
-        by_style[MODES[entry.mode]] += entry.node_count
-    return draw_share_bar(
-        [(style.css_class, style.label, by_style[style]) for style in MODES.values() if by_style[style]]
-    )
+#: The CSS class that mutes the colour of a last known state.
+LAST_KNOWN = "muted"
 
 
 def draw_share_bar(shares: Sequence[tuple[str, str, int]]) -> Markup:
-    """Draws a stacked bar from (CSS class, label, node count) triples."""
+    """Draws a stacked bar from (CSS class, label, node count) triples, with the percentages in its accessible label.
+
+    A share that has the class `LAST_KNOWN` is hatched, with a pattern that the page must define.
+    """
     total = sum(count for *_, count in shares)
     text = ", ".join(f"{label} {format_percent(count, total)}" for _, label, count in shares)
     return _draw_bar([(css_class, count) for css_class, _, count in shares], text or "no nodes")
@@ -107,13 +101,16 @@ def _draw_bar(segments: Sequence[tuple[str, float]], label: str) -> Markup:
     """Draws a stacked bar from (CSS class, size) pairs."""
     total = sum(size for _, size in segments) or 1
     widths = [max(MIN_WIDTH, WIDTH * size / total) if size else 0.0 for _, size in segments]
-    scale = WIDTH / (sum(widths) or WIDTH)
+    # Percentages instead of a view box, which would distort the hatching.
+    scale = 100 / (sum(widths) or WIDTH)
     # `Markup.format` is too slow for a page with hundreds of bars.
     rectangles, offset = "", 0.0
     for (style, _), width in zip(segments, widths, strict=True):
-        rectangles += f'<rect class="{style}" x="{offset * scale:.1f}" width="{width * scale:.1f}" height="24"/>'
+        for css_class in (style, "hatch") if LAST_KNOWN in style else (style,):
+            rectangles += (
+                f'<rect class="{css_class}" x="{offset * scale:.2f}%" width="{width * scale:.2f}%" height="100%"/>'
+            )
         offset += width
     return Markup(  # noqa: S704 - The label is the only untrusted input, and it is escaped.
-        f'<svg class="bar" viewBox="0 0 {WIDTH} 24" preserveAspectRatio="none" role="img"'
-        f' aria-label="{escape(label)}">{rectangles}</svg>'
+        f'<svg class="bar" role="img" aria-label="{escape(label)}">{rectangles}</svg>'
     )

@@ -6,20 +6,27 @@ import asyncio
 from collections.abc import Mapping
 from dataclasses import replace
 
+from google.protobuf.timestamp_pb2 import Timestamp
+
 from souverix.client import AsyncClient
+from souverix.client.headline import build_headline, lists_all_unreachable
 from souverix.console.display import MODES, format_number, parse_time
 from souverix.console.forms.action import get_denial_reason
 from souverix.console.pages import heat_map
-from souverix.console.pages.attention import fetch_queue_absences, summarize_open_items
-from souverix.console.pages.graph.view import TEMPLATE_VALUES, load_graph
+from souverix.console.pages.attention import summarize_open_items
+from souverix.console.pages.graph.colours import draw_mode_bar
+from souverix.console.pages.graph.view import TEMPLATE_VALUES, GraphView, load_graph
 from souverix.console.pages.lag import WINDOWS, load_lag
 from souverix.console.pages.rollouts import fetch_rollouts
 from souverix.console.view import PageView
-from souverix.v1 import controller_pb2, domain_pb2, node_pb2
+from souverix.v1 import controller_pb2, domain_pb2, graph_pb2, node_pb2
 from souverix.v1.connectivity_pb2 import ConnectivityMode
 
-#: The number of entries that fit beside the heat map on a 900-pixel-high screen. Each panel links to the full list.
+#: The number of rollouts in the side panel, which links to the full list.
 MAX_ROLLOUTS_SHOWN = 3
+
+#: The largest subtree that is listed to find the sites which the graph hides. Every live update repeats that request.
+MAX_LISTED_DOMAINS = 100
 
 _OFFLINE_MODES = (ConnectivityMode.CONNECTIVITY_MODE_AUTONOMOUS, ConnectivityMode.CONNECTIVITY_MODE_DISCONNECTED)
 
@@ -52,12 +59,16 @@ async def show_domain(client: AsyncClient, path: Mapping[str, str], query: Mappi
         lag = await load_lag(client, name, query.get("window", "day"))
     if subdomains.total is None and not query.get("below"):
         subdomains = replace(subdomains, total=domain.summary.subtree_domain_count + 1)
+    domains = await _list_headline_domains(client, graph, as_of_time)
     counts: dict[int, domain_pb2.ModeCount] = {entry.mode: entry for entry in domain.summary.modes}
     values = {
         **TEMPLATE_VALUES,
         "graph": graph,
         "site": site,
         "domain": domain,
+        "headline": build_headline(domains, site, as_of_time),
+        "may_miss_items": graph.tree.root.entry.status == graph_pb2.DOMAIN_STATUS_DISCONNECTED,
+        "mode_bar": draw_mode_bar,
         "modes": [counts[mode] for mode in dict.fromkeys([*MODES, *counts]) if mode in counts],
         "healths": _health_counts(domain),
         "subdomains": subdomains,
@@ -65,7 +76,6 @@ async def show_domain(client: AsyncClient, path: Mapping[str, str], query: Mappi
         "describe_anomalies": describe_anomalies,
         "as_of_time": as_of_time,
         "attention": attention,
-        "absences": await fetch_queue_absences(client, attention, name, as_of_time),
         "rollouts": rollouts,
         "may_add": not add_node_denial,
         "is_counting": graph.reply.pending_node_count > 0,
@@ -73,6 +83,19 @@ async def show_domain(client: AsyncClient, path: Mapping[str, str], query: Mappi
         "windows": WINDOWS,
     }
     return PageView("domain", name, values, name)
+
+
+async def _list_headline_domains(
+    client: AsyncClient, graph: GraphView, as_of_time: Timestamp | None
+) -> list[domain_pb2.Domain]:
+    """Returns the graph's domains, or all domains of a small subtree if the graph hides an unreachable one."""
+    root, *drawn = (entry.domain for entry in graph.reply.entries if entry.HasField("domain"))
+    if lists_all_unreachable([root, *drawn]) or root.summary.subtree_domain_count >= MAX_LISTED_DOMAINS:
+        return [root, *drawn]
+    request = domain_pb2.ListDomainsRequest(
+        domain=root.id, include_subtree=True, as_of_time=as_of_time, page_size=MAX_LISTED_DOMAINS
+    )
+    return [root, *(await client.call(request)).domains[1:]]
 
 
 def _health_counts(domain: domain_pb2.Domain) -> list[tuple[str, int, str]]:

@@ -46,12 +46,12 @@ def count_objects(domain: domain_pb2.Domain) -> int | None:
 
 
 def describe_empty_cell(domain: domain_pb2.Domain, count: int | None) -> str:
-    """Returns the text for a count that is zero or unknown. An asterisk means that some nodes were not compared."""
+    """Returns the text for a count that is zero or unknown. "None known" means that some nodes were not compared."""
     if count is None or domain.HasField("unreachable_since_time"):
         return "unknown"
     if not domain.summary.subtree_node_count:
         return "\N{EN DASH}"
-    return "none*" if domain.summary.drift.unknown_node_count else "none"
+    return "none known" if domain.summary.drift.unknown_node_count else "none"
 
 
 def shade(part: int, whole: int) -> int:

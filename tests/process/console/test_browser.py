@@ -32,7 +32,7 @@ def test_all_sections_are_visible_and_the_mobile_menu_works_without_javascript(
         context.set_default_timeout(DEADLINE_S * 1000)
         page = context.new_page()
         page.goto(stage.console())
-        for name in ("Health", "Fleet state", "Needs attention", "Rollouts"):
+        for name in ("Fleet state", "Needs attention", "Rollouts"):
             box = page.get_by_role("heading", name=name, level=2).bounding_box()
             assert box is not None
             assert box["y"] < 700, name

@@ -82,7 +82,7 @@ def test_access_requires_the_console_key(harness: ConsoleHarness) -> None:
     ("page", "expected"),
     [
         ("/", "2 nodes"),
-        (f"/domains/{TOP}", f"Master-of-record {TOP}-control"),
+        (f"/domains/{TOP}?selected=domains/{TOP}", f"is the master-of-record for {TOP}"),
         (f"/domains/{TOP}?selected=domains/{TOP}", "Conflict strategy"),
         (f"/domains/{TOP}?selected=domains/{TOP}", "last write wins"),
         (f"/domains/{TOP}/nodes?filter=id+%3D+n1", "1 node in"),
@@ -215,7 +215,7 @@ def test_large_heat_map_is_paginated_and_complete(harness: ConsoleHarness) -> No
         assert "Domains 1 to 10 of 14" in visible_text(browser.get("/"))
         assert browser.get("/?export=page").text.count("spoke-") == 12
         page = browser.get("/?below=directly").text
-    heat_map = page.partition('<section class="heat-map">')[2].partition("</section>")[0]
+    heat_map = page.partition('<details class="heat-map" open>')[2].partition("</details>")[0]
     assert "/domains/hub" in heat_map
     assert "/domains/spoke-1" not in heat_map
 

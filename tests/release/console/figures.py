@@ -72,6 +72,35 @@ class Figures:
         reply = self._ask("GetDomain", name=f"domains/{domain}", view="DOMAIN_VIEW_SUMMARY")
         return attrgetter(field)(reply.domain)
 
+    def headline(self, domain: str, subject: str) -> int:
+        """Counts the nodes or sites that the overview's headline describes with `subject`."""
+        unhealthy = "health = DEGRADED OR health = FAILED"
+        filters = {"live": "mode = LIVE", "delayed": "mode = DELAYED", "healthy": "health = OK", "unhealthy": unhealthy}
+        if subject in filters:
+            return self.nodes(domain, filters[subject])
+        healths = [
+            (node.actual_state.runtime.health, node.HasField("last_known_time"))
+            for node in self._rows("ListNodes", domain)
+        ]
+        was_healthy = healths.count((node_pb2.RUNTIME_HEALTH_OK, True))
+        if subject == "last known healthy":
+            return was_healthy
+        if subject == "unknown":
+            return len(healths) - was_healthy - self.nodes(domain, f"health = OK OR {unhealthy}")
+        modes = {
+            "autonomous": ["autonomous"],
+            "between syncs": ["edge cached"],
+            "catching up": ["returning", "replaying"],
+            "awaiting a first sync": [""],
+        }[subject]
+        return sum(
+            enum_label(row, "controller_mode") in modes
+            for row in self._rows("ListDomains", domain)
+            if row.authority.record.controller
+            and row.HasField("unreachable_since_time")
+            and self.site("domain") in row.path
+        )
+
     def site(self, field: str) -> Any:
         return attrgetter(field)(self._ask("GetSite"))
 
@@ -207,8 +236,10 @@ class Figures:
         if shade == "other versions":
             common = reply.entries[0].domain.summary.versions.values[:4]
             return sum(counts.values()) - sum(counts.get(entry.value, 0) for entry in common)
+        if shade.startswith("was "):
+            return _count_last_known(colour, nodes, total - sum(counts.values()))[shade]
         if shade in ("unknown", "not in this rollout"):
-            return total - sum(counts.values())
+            return total - sum(counts.values()) - sum(_count_last_known(colour, nodes, 0).values())
         return counts.get(shade, 0)
 
     def edges(self, domain: str, view: str, start: str, end: str, type: str, state: str) -> int:
@@ -322,6 +353,15 @@ def _count_shades(colour: str, nodes: Any, rollout: Any) -> dict[str, int]:
     }[colour]
     counts = {enum_label(entry, field).replace("ok", "healthy"): entry.node_count for entry in entries}
     return {label: count for label, count in counts.items() if label not in ("", "unknown")}
+
+
+def _count_last_known(colour: str, nodes: Any, unknown_count: int) -> dict[str, int]:
+    """Like `_count_shades`, for last known states. A node group has none for health, so all `unknown_count` qualify."""
+    if colour == "connectivity":
+        return {f"was {enum_label(entry, 'mode')}": entry.node_count for entry in nodes.last_known_modes}
+    if colour == "health":
+        return {"was healthy": getattr(nodes, "last_known_healthy_node_count", unknown_count)}
+    return {}
 
 
 def agrees(text: str, expected: float) -> bool:

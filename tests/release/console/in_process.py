@@ -80,6 +80,13 @@ def open_console(browser: Browser, fleet: Fleet, user: str = ADMIN) -> Iterator[
         fleet.clock.run(stack.aclose())
 
 
+def open_details(page: Page, title: str) -> Locator:
+    """Opens a collapsed section of a page, and returns it."""
+    summary = page.locator("summary").filter(has_text=re.compile(f"^{title}$"))
+    summary.click()
+    return summary.locator("..")
+
+
 def expect_visible_text(element: Locator, *patterns: str) -> None:
     """Asserts that an element's visible text matches each regular expression. A space matches any white space."""
     expect(element).to_be_visible()

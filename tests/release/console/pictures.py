@@ -54,7 +54,9 @@ def illustrate_docs(browser: Browser, stage: SampleFederation) -> None:
 
 
 def illustrate_demo(browser: Browser, directory: Path) -> None:
-    """Takes screenshots of the demo's rollback, and then of its overview during a partition."""
+    """Takes screenshots of the demo's rollback, and then of its overview with a live, an autonomous and an
+    air-gapped site.
+    """
     with running_demo(directory, "etcd") as demo:
         os.environ["SOUVERIX_CONTEXTS"] = str(write_contexts(demo))
         populate(demo)
@@ -66,7 +68,7 @@ def illustrate_demo(browser: Browser, directory: Path) -> None:
                 page.screenshot(path=DOCS / f"{name}.png", animations="disabled")
             demo.uplink.cut()
             page.goto("/")
-            expect(page.get_by_text("unreachable for 1m").first).to_be_visible(timeout=180_000)
+            expect(page.get_by_text(f"{ZONE} has been disconnected for 1 minute")).to_be_visible(timeout=180_000)
             page.screenshot(path=DOCS / "fleet.png", animations="disabled")
 
 

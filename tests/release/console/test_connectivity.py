@@ -12,7 +12,7 @@ from playwright.sync_api import Locator, Page, expect
 from souverix.v1 import domain_pb2
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.replication import create_nodes, create_policy
-from tests.release.console.in_process import assert_accessible, expect_visible_text
+from tests.release.console.in_process import assert_accessible, expect_visible_text, open_details
 from tests.support.fakes.slow_memory_link import SlowMemoryLink
 
 pytestmark = pytest.mark.timeout(300)
@@ -156,7 +156,7 @@ def test_a_partition_stays_in_the_lag_and_backlog_history(fleet: Fleet, console:
     fleet.advance(seconds=RECONNECT_TIME_S)
 
     console.goto("/domains/zone")
-    history = console.locator("section", has_text="Lag and backlog over time")
+    history = open_details(console, "Lag and backlog over time")
     history.get_by_role("link", name="hour").click()
     expect(history.get_by_role("link", name="hour")).to_have_attribute("aria-current", "true")
     expect(history.get_by_role("img")).to_have_count(2)

@@ -9,6 +9,7 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from tests.fleet.fleet import Controller, Fleet
+from tests.release.console.in_process import open_details
 
 INTERCONNECT_POLICY = Path(__file__).parents[3] / "deploy/examples/interconnect/policy.yaml"
 
@@ -29,7 +30,7 @@ def test_drifted_objects_are_counted_at_every_level(fleet: Fleet, zone: Controll
     fleet.advance(seconds=15)
 
     console.goto("/")
-    cells = console.locator(".heat-map .objects")
+    cells = open_details(console, "Drift by domain").locator(".objects")
     expect(cells).to_have_text(["14", "7"])
     cells.last.get_by_role("link").click()
     console.get_by_role("link", name="n1", exact=True).click()
@@ -71,7 +72,7 @@ def test_interconnect_limits_appear_as_drift(fleet: Fleet, zone: Controller, con
     fleet.advance(seconds=15)
 
     console.goto("/")
-    console.locator(".heat-map td.heat").last.get_by_role("link").click()
+    open_details(console, "Drift by domain").locator("td.heat").last.get_by_role("link").click()
     console.get_by_role("link", name="n1", exact=True).click()
     for value in ("peering", "stir", "topology", "emergency"):
         expect(console.locator("#comparison").get_by_role("row", name=value).first).to_be_visible()
@@ -100,4 +101,4 @@ def test_the_overview_lists_rollouts_by_policy(fleet: Fleet, zone: Controller, c
     fleet.advance(seconds=15)
 
     console.goto("/")
-    expect(console.locator(".rollout-brief")).to_contain_text("sip in zone running")
+    expect(console.locator(".rollout-brief")).to_contain_text("zone/sip running")

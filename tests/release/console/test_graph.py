@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 
 import pytest
@@ -11,6 +10,7 @@ from playwright.sync_api import Browser, Locator, Page, expect
 
 from tests.process.console.stage import CRANE, HARBOUR, MINE, NODE, REGION, RELAY, TOP, SampleFederation
 from tests.process.console.windows import BARRIERS, open_console_page
+from tests.release.console.in_process import expect_visible_text, open_details
 from tools.lab.browser import PHONE, WIDE
 
 pytestmark = pytest.mark.timeout(300)
@@ -37,23 +37,33 @@ def test_the_first_screen_shows_every_domain_with_its_authority(page: Page) -> N
         card = row(page, f"domains/{domain}").locator(".vertex")
         expect(card).to_be_in_viewport(ratio=1)
         expect(card.get_by_title("Authority level")).to_have_text(level)
-        expect(card).to_contain_text(f"Master-of-record {domain}-control")
     colours = page.get_by_title("Authority level").evaluate_all(
         "levels => Object.fromEntries(levels.map(each => [each.textContent, getComputedStyle(each).color]))"
     )
     assert len(set(colours.values())) == len(colours)
     expect(row(page, f"domains/{HARBOUR}")).to_contain_text("4 open conflicts")
-    expect(row(page, f"domains/{MINE}")).to_contain_text("Autonomy full")
+    expect(page.locator("#canvas").get_by_text("open conflicts")).to_have_count(1)
     expect(row(page, f"domains/{MINE}")).to_contain_text("unreachable for")
-    expect(page.locator(".totals")).to_contain_text(re.compile(r"live\s+\d+.*healthy\s+\d+", re.DOTALL))
+    expect_visible_text(page.get_by_role("heading", level=1), r"\d+ nodes are live")
+    expect_visible_text(open_details(page, "Connectivity and health"), r"live \d+", r"healthy \d+")
+
+
+def select(page: Page, domain: str) -> Locator:
+    row(page, f"domains/{domain}").locator(".name").click()
+    return page.get_by_label("Selection")
+
+
+def test_a_selected_domain_shows_its_master_of_record_and_autonomy(page: Page) -> None:
+    expect_visible_text(select(page, MINE), f"{MINE}-control is the master-of-record", "may change policies")
 
 
 def test_sync_links_show_mode_direction_lag_and_backlog(page: Page) -> None:
     open_link, lost_link = (row(page, f"domains/{domain}").locator(".edge") for domain in (REGION, MINE))
-    expect(open_link).to_contain_text(re.compile(r"continuous\s+syncing\s+lag \d+s\s+↓ \d+ queued"))
     expect(open_link.locator(".two-way")).to_be_visible()
-    expect(lost_link).to_contain_text(re.compile(r"disconnected\s+lag \d"))
+    expect_visible_text(lost_link, "disconnected")
     expect(lost_link.locator(".two-way")).to_have_count(0)
+    expect_visible_text(select(page, REGION), r"continuous, syncing Lag \d+s Backlog ↓ \d+ queued")
+    expect_visible_text(select(page, MINE), r"continuous, disconnected Lag \d")
 
 
 def test_domains_expand_down_to_relays_and_nodes(page: Page) -> None:
@@ -69,15 +79,16 @@ def test_domains_expand_down_to_relays_and_nodes(page: Page) -> None:
 
 
 def test_one_switch_colours_the_nodes_and_the_legend_explains_them(page: Page) -> None:
+    open_details(page, "View")
     for colour, title in (
-        ("Health", f"{MINE}-n1: unknown"),
+        ("Health", f"{MINE}-n1: was healthy"),
         ("Drift", f"{NODE}: drifting"),
         ("Version", f"{CRANE}: 1.4.5"),
         ("Connectivity", f"{CRANE}: live"),
     ):
         choose(page, "Colour by", colour)
         expect(page.get_by_title(title)).to_be_visible()
-        expect(page.get_by_label("Node legend")).to_contain_text(title.partition(": ")[2])
+        expect_visible_text(page.get_by_label("Node legend"), title.partition(": ")[2].removeprefix("was "))
     choose(page, "Colour by", "Rollout")
     choose(page, "Rollout", f"{HARBOUR}/clocks")
     expect(page.get_by_title(f"{HARBOUR}-n14: updated")).to_be_visible()
@@ -85,6 +96,7 @@ def test_one_switch_colours_the_nodes_and_the_legend_explains_them(page: Page) -
 
 
 def test_policies_and_trust_domains_are_outlined(page: Page) -> None:
+    open_details(page, "View")
     for outline, choice, domain in (("Policy", f"{MINE}/base", MINE), ("Trust domain", HARBOUR, HARBOUR)):
         choose(page, "Outline", outline)
         choose(page, "Boundary", choice)
@@ -92,8 +104,7 @@ def test_policies_and_trust_domains_are_outlined(page: Page) -> None:
 
 
 def test_a_relay_shows_its_failure_impact_and_relationships(page: Page) -> None:
-    for traffic in ("signalling", "media", "bypass"):
-        expect(page.get_by_label("Traffic legend")).to_contain_text(traffic)
+    expect_visible_text(open_details(page, "Legend").get_by_label("Traffic legend"), "signalling", "media", "bypass")
     row(page, f"nodes/{RELAY}").get_by_role("link").click()
     expect(row(page, f"groups/{HARBOUR}/{RELAY}/")).to_contain_text("affected")
     expect(page.get_by_label("Selection")).to_contain_text("Control would be lost for 1 node")
@@ -113,5 +124,5 @@ def test_the_graph_is_accessible_and_needs_no_sideways_scrolling(browser: Browse
 
 
 def test_the_heat_map_leads_to_the_drifting_nodes(page: Page) -> None:
-    page.locator(".heat-map td.heat a").first.click()
+    open_details(page, "Drift by domain").locator("td.heat a").first.click()
     expect(page.get_by_role("link", name=NODE)).to_be_visible()

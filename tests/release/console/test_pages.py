@@ -47,7 +47,7 @@ HERE = f"/domains/{HARBOUR}"
 @pytest.mark.parametrize("user", [ADMIN, MINE_ADMIN])
 def test_disconnected_site_opens_on_its_own_domain(stage: SampleFederation, user: str) -> None:
     page = stage.person(user, MINE).read("/")
-    assert f"{stage.count(at=MINE)} nodes in {MINE}" in page
+    assert f"{MINE} is autonomous. All {stage.count(at=MINE)} nodes are live." in page
     assert f"{MINE} is disconnected from {REGION}" in page
     assert "may change policies" in page
     assert f"Link to {MINE}" not in stage.http(user, MINE).get("/").text
@@ -81,10 +81,10 @@ def test_zone_administrator_sees_relay_failure_impact_but_no_sibling_zones(stage
 
 def test_partitioned_nodes_are_unknown_upstream_and_current_locally(stage: SampleFederation) -> None:
     above, site = (stage.person(MINE_ADMIN, at).read(f"/domains/{MINE}") for at in (TOP, MINE))
-    assert re.search(r"disconnected lag \d", above)
-    assert re.search(r"disconnected lag \d", site)
-    assert "sbc 6 nodes last known" in above
-    assert "sbc 6 nodes last known" not in site
+    for page in (above, site):
+        assert f"disconnected {MINE} local authority" in re.sub(r"[↓↑] \d+ queued ", "", page)
+    assert "sbc last known" in above
+    assert "sbc last known" not in site
     assert f"only part of {TOP}" in stage.person(at=MINE).read(f"/domains/{TOP}")
 
 

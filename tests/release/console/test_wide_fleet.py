@@ -10,7 +10,7 @@ from playwright.sync_api import Browser, Locator, Page, expect
 from tests.fleet.fleet import Fleet
 from tests.fleet.wide import add_regions
 from tests.process.console.windows import BARRIERS
-from tests.release.console.in_process import assert_accessible, expect_visible_text, run_fleet
+from tests.release.console.in_process import assert_accessible, expect_visible_text, open_details, run_fleet
 from tools.lab.browser import PHONE
 
 pytestmark = pytest.mark.timeout(600)
@@ -45,10 +45,10 @@ def test_healthy_zones_are_grouped_and_exceptions_are_shown(console: Page) -> No
 
 def test_each_domain_shows_its_node_count_and_drift(console: Page) -> None:
     console.goto("/domains/region-0?colour=drift")
-    for domain, nodes, drifting in (("region-0", "100 nodes", "2"), ("z0007", "1 node", "1")):
+    for domain, nodes, drifting in (("region-0", "100 nodes", "2 drifting"), ("z0007", "1 node", "drifting")):
         expect_visible_text(card(console, f"domains/{domain}"), nodes)
-        expect(card(console, f"domains/{domain}").get_by_title("drifting")).to_have_text(f"{drifting} drifting")
-    expect_visible_text(console.locator(".heat-map"), r"z0007 1 100\s*%")
+        expect(card(console, f"domains/{domain}").get_by_title("drifting")).to_have_text(drifting)
+    expect_visible_text(open_details(console, "Drift by domain"), r"z0007 1 100\s*%")
 
 
 def tab_to(page: Page, link_id: str) -> None:

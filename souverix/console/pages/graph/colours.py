@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+from markupsafe import Markup
 
 from souverix.console.display import MODES
+from souverix.console.pages.charts import LAST_KNOWN, draw_share_bar
 from souverix.console.pages.graph.tree import Branch
-from souverix.v1 import drift_pb2, node_pb2
+from souverix.v1 import domain_pb2, drift_pb2, graph_pb2, node_pb2
 from souverix.version_order import version_sort_key
 
 
@@ -18,17 +21,20 @@ class Shade(NamedTuple):
     symbol: str
     css_class: str
 
+    @property
+    def last_known(self) -> Shade:
+        """The shade of nodes that had this shade at their last report. It keeps the colour, but is muted and marked."""
+        return Shade(f"was {self.label}", self.symbol, f"{self.css_class} {LAST_KNOWN}")
+
 
 UNKNOWN = Shade("unknown", "?", "shade-unknown")
 
 _MODES = {mode: Shade(style.label, style.symbol, style.css_class) for mode, style in MODES.items() if mode}
 
-_LAST_KNOWN_MODES = {
-    mode: Shade(f"was {shade.label}", shade.symbol, UNKNOWN.css_class) for mode, shade in _MODES.items()
-}
+_HEALTHY = Shade("healthy", "✓", "shade-good")
 
 _HEALTHS: dict[int, Shade] = {
-    node_pb2.RUNTIME_HEALTH_OK: Shade("healthy", "✓", "shade-good"),
+    node_pb2.RUNTIME_HEALTH_OK: _HEALTHY,
     node_pb2.RUNTIME_HEALTH_DEGRADED: Shade("degraded", "▲", "shade-warn"),
     node_pb2.RUNTIME_HEALTH_FAILED: Shade("failed", "✕", "shade-bad"),
 }
@@ -57,12 +63,10 @@ _OTHER_VERSIONS = Shade("other versions", "+", "shade-other")
 class Colouring(NamedTuple):
     """A way to colour nodes."""
 
-    #: All shades except `UNKNOWN`.
+    #: The shades of all current states, except `UNKNOWN`.
     shades: Iterable[Shade]
+    #: Counts nodes by these shades, and by their last known variants.
     count_known: Callable[[Branch], Mapping[Shade, int]]
-    #: Whether a single node behind an unreachable controller shows its last known mode. Totals count it as unknown,
-    #: because they have no age.
-    shows_last_known_mode: bool = False
 
     @property
     def legend(self) -> list[Shade]:
@@ -70,13 +74,8 @@ class Colouring(NamedTuple):
         return [*self.shades, UNKNOWN]
 
     def count_nodes(self, branch: Branch) -> dict[Shade, int]:
-        """Returns the non-zero counts of a branch's nodes, in the order of the legend."""
-        if self.shows_last_known_mode and (modes := branch.vertex.node.last_known_modes):
-            return {_LAST_KNOWN_MODES.get(modes[0].mode, UNKNOWN): 1}
-        known = self.count_known(branch)
-        counts = {shade: known.get(shade, 0) for shade in self.shades}
-        counts[UNKNOWN] = branch.node_count - sum(counts.values())
-        return {shade: count for shade, count in counts.items() if count > 0}
+        """Returns the non-zero counts of a branch's nodes: current states, last known states, and then the rest."""
+        return _arrange(self.count_known(branch), self.shades, branch.node_count)
 
     def shade(self, node: Branch) -> Shade:
         """Returns the shade of a single node or relay."""
@@ -87,25 +86,60 @@ def create_colouring(colour: str, root: Branch) -> Colouring:
     """Returns the colouring for one of `state.COLOURS`. The nodes of `root` determine which versions get a shade."""
     match colour:
         case "health":
-            return _colour_by_enum("healths", "health", _HEALTHS)
+            return Colouring(_HEALTHS.values(), _count_healths)
         case "drift":
-            return _colour_by_enum("drift_states", "state", _DRIFT_STATES)
+            return Colouring(_DRIFT_STATES.values(), _count_drift_states)
         case "version":
             return _colour_by_version(root)
         case "rollout":
             return Colouring([*_ROLLOUT_FIELDS, _NOT_SELECTED], _count_rollout)
         case _:
-            return _colour_by_enum("modes", "mode", _MODES)._replace(shows_last_known_mode=True)
+            return Colouring(_MODES.values(), lambda branch: _count_modes(branch.nodes))
 
 
-def _colour_by_enum(list_field: str, enum_field: str, shades: Mapping[int, Shade]) -> Colouring:
-    def count(branch: Branch) -> dict[Shade, int]:
-        return {
-            shades.get(getattr(entry, enum_field), UNKNOWN): entry.node_count
-            for entry in getattr(branch.nodes, list_field)
-        }
+def draw_shades(counts: Mapping[Shade, int]) -> Markup:
+    """Draws a stacked bar of node counts."""
+    return draw_share_bar([(shade.css_class, shade.label, count) for shade, count in counts.items()])
 
-    return Colouring(shades.values(), count)
+
+def draw_mode_bar(summary: domain_pb2.DomainSummary) -> Markup:
+    """Draws a stacked bar of a domain's nodes by their current or last known connectivity."""
+    return draw_shades(_arrange(_count_modes(summary), _MODES.values(), summary.subtree_node_count))
+
+
+def _arrange(known: Mapping[Shade, int], shades: Iterable[Shade], node_count: int) -> dict[Shade, int]:
+    order = [*shades, *(shade.last_known for shade in shades)]
+    counts = {shade: known.get(shade, 0) for shade in order}
+    counts[UNKNOWN] = node_count - sum(counts.values())
+    return {shade: count for shade, count in counts.items() if count > 0}
+
+
+def _count_by_enum(entries: Iterable[Any], field: str, shades: Mapping[int, Shade]) -> dict[Shade, int]:
+    return {shades[value]: entry.node_count for entry in entries if (value := getattr(entry, field)) in shades}
+
+
+def _count_modes(nodes: domain_pb2.DomainSummary | graph_pb2.GroupedNodes) -> dict[Shade, int]:
+    last_known = _count_by_enum(nodes.last_known_modes, "mode", _MODES)
+    return _count_by_enum(nodes.modes, "mode", _MODES) | {
+        shade.last_known: count for shade, count in last_known.items()
+    }
+
+
+def _count_healths(branch: Branch) -> dict[Shade, int]:
+    counts = _count_by_enum(branch.nodes.healths, "health", _HEALTHS)
+    if isinstance(branch.nodes, domain_pb2.DomainSummary):
+        return counts | {_HEALTHY.last_known: branch.nodes.last_known_healthy_node_count}
+    # Only a domain counts its last known healthy nodes. If it has no others of unknown health, neither have its parts.
+    domain = branch.parent
+    while domain and domain.kind != "domain":
+        domain = domain.parent
+    if domain and sum(_count_healths(domain).values()) == domain.node_count:
+        counts[_HEALTHY.last_known] = branch.node_count - sum(counts.values())
+    return counts
+
+
+def _count_drift_states(branch: Branch) -> dict[Shade, int]:
+    return _count_by_enum(branch.nodes.drift_states, "state", _DRIFT_STATES)
 
 
 def _colour_by_version(root: Branch) -> Colouring:

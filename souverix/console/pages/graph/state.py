@@ -63,6 +63,11 @@ class GraphState:
         return self.query.get("boundary", "") if self.outline else ""
 
     @property
+    def is_customized(self) -> bool:
+        """Whether the user has chosen a colouring or an outline."""
+        return bool(self.query.get("colour") or self.outline)
+
+    @property
     def expanded(self) -> list[str]:
         """The names of the vertices that the user has expanded."""
         return self._list_names("expanded")

@@ -13,8 +13,7 @@ from markupsafe import Markup
 from souverix.client import AsyncClient
 from souverix.console.display import parse_time
 from souverix.console.pages.authority import AuthorityDetails, load_authority
-from souverix.console.pages.charts import draw_share_bar
-from souverix.console.pages.graph.colours import Shade, create_colouring
+from souverix.console.pages.graph.colours import Shade, create_colouring, draw_shades
 from souverix.console.pages.graph.flows import Flows
 from souverix.console.pages.graph.links import HEALTHS, TYPES, edge_health, edge_source
 from souverix.console.pages.graph.state import COLOURS, OUTLINES, GraphState
@@ -125,8 +124,24 @@ class GraphView:
 
     def draw_bar(self, branch: Branch) -> Markup:
         """Draws a stacked bar of a branch's nodes by shade."""
-        counts = self.colouring.count_nodes(branch).items()
-        return draw_share_bar([(shade.css_class, shade.label, count) for shade, count in counts])
+        return draw_shades(self.colouring.count_nodes(branch))
+
+    def is_counted_elsewhere(self, branch: Branch) -> bool:
+        """Returns whether a domain's counts would repeat the page's headline, or add up the subdomains beside it."""
+        has_subdomains = any(child.entry.vertex for child in branch.children)
+        return self.state.colour == COLOURS[0] and (branch is self.tree.root or has_subdomains)
+
+    @staticmethod
+    def has_uncounted_conflicts(branch: Branch) -> bool:
+        """Returns whether a domain has open conflicts beyond those that the subdomains beside it show."""
+        return branch.entry.domain.summary.open_conflict_count > sum(
+            child.entry.domain.summary.open_conflict_count + child.entry.group.summary.open_conflict_count
+            for child in branch.children
+        )
+
+    def shows_breakdown(self, branch: Branch) -> bool:
+        """Returns whether to count a branch's nodes by shade. By default, only the innermost branches do."""
+        return self.state.colour != COLOURS[0] or not (branch.children and branch.entry.vertex)
 
     @staticmethod
     def status(branch: Branch) -> StatusStyle:
@@ -159,16 +174,24 @@ class GraphView:
         return status if status.tone in ("warn", "bad") else None
 
     @staticmethod
-    def describe_autonomy(domain: domain_pb2.Domain) -> str:
-        """Summarizes what a domain's controller may change while disconnected."""
-        autonomy = domain.authority.record.autonomy
+    def find_unusual_master(branch: Branch) -> str:
+        """Returns a domain's master-of-record, unless that is its own controller or, without one, its parent's."""
+        record = branch.entry.domain.authority.record
+        inherited = branch.parent.entry.domain.authority.record.master_of_record if branch.parent else ""
+        return "" if record.master_of_record == (record.controller or inherited) else record.master_of_record
+
+    @staticmethod
+    def describe_limited_autonomy(domain: domain_pb2.Domain) -> str:
+        """Lists what a domain's controller may change while disconnected, or returns "" if it has no limits."""
+        record = domain.authority.record
         flags = {
-            "nodes": autonomy.can_operate_isolated,
-            "policies": autonomy.can_modify_policies,
-            "versions": autonomy.can_deploy_versions,
+            "nodes": record.autonomy.can_operate_isolated,
+            "policies": record.autonomy.can_modify_policies,
+            "versions": record.autonomy.can_deploy_versions,
         }
-        allowed = [subject for subject, is_allowed in flags.items() if is_allowed]
-        return "full" if len(allowed) == len(flags) else ", ".join(allowed) or "none"
+        if all(flags.values()) or not (record.parent and record.controller):
+            return ""
+        return ", ".join(subject for subject, is_allowed in flags.items() if is_allowed) or "none"
 
     def _find_selected_rows(self) -> set[Branch]:
         selection = self.selection
