@@ -12,7 +12,16 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.cli.exit_codes import ExitCode
 from souverix.formatting import enum_field_name
-from souverix.v1 import connectivity_pb2, domain_pb2, drift_pb2, history_pb2, lifecycle_pb2, node_pb2, observation_pb2
+from souverix.v1 import (
+    connectivity_pb2,
+    controller_pb2,
+    domain_pb2,
+    drift_pb2,
+    history_pb2,
+    lifecycle_pb2,
+    node_pb2,
+    observation_pb2,
+)
 from souverix.v1.receipt_pb2 import WriteReceipt
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import ErrorReply, ScriptedController, ctl
@@ -193,6 +202,7 @@ async def test_the_overview_counts_by_mode_phase_and_drift(serve: Serve, control
     reply = domain_pb2.ListDomainsResponse(domains=[domain])
     reply.read_model.pending_node_count = 5
     controller.on(domain_pb2.ListDomainsRequest, reply)
+    controller.on(controller_pb2.GetSiteRequest, controller_pb2.GetSiteResponse())
     result = await ctl("get", "overview", "region-a", "--server", await serve(controller))
     for shown in ("region-a", "AUTONOMOUS", "UNKNOWN 3, LIVE 48", "ACTIVE 51", "1.4.7 40", " 7 ", " 9 "):
         assert shown in result.out

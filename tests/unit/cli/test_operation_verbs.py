@@ -220,6 +220,7 @@ def script_federation(controller: ScriptedController) -> None:
         ),
     )
     controller.on(domain_pb2.ListDomainsRequest, domain_pb2.ListDomainsResponse(domains=domains))
+    controller.on(controller_pb2.GetSiteRequest, controller_pb2.GetSiteResponse())
     controller.on(controller_pb2.ListPeersRequest, controller_pb2.ListPeersResponse(peers=[peer]))
     controller.on(replica_pb2.ListReplicasRequest, replica_pb2.ListReplicasResponse())
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import textwrap
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -305,7 +306,8 @@ def print_headline(session: Session, domains: Sequence[domain_pb2.Domain], as_of
         return
     site = session.connection.call(controller_pb2.GetSiteRequest())
     headline = build_headline(domains, site, as_of_time)
-    output.line(styled(format_sentences(*headline.status), "bold"))
+    for line in textwrap.wrap(format_sentences(*headline.status), width=80, break_on_hyphens=False):
+        output.line(styled(line, "bold"))
     for warning in headline.warnings.values():
         output.line(styled(format_sentences(warning), "yellow"))
     output.line()
