@@ -25,7 +25,7 @@ from souverix.client.contexts import Context
 from souverix.client.errors import ApiError, ClientError, WaitedTooLong
 from souverix.client.reasons import audit_reason
 from souverix.client.renewal import Renewer
-from souverix.client.staleness import Staleness
+from souverix.client.staleness import Staleness, record_staleness
 from souverix.dial.attempts import maybe_await
 from souverix.dial.dialer import Connection, Unreachable, run_blocking
 from souverix.dial.limits import chunk_bytes, estimate_transfer_s
@@ -438,7 +438,10 @@ class AsyncClient:
     def _report_staleness(self, address: str, metadata: Any) -> None:
         """Calls `on_stale` if a reply may be stale, at most once per address and cause."""
         staleness = Staleness.from_metadata(dict(metadata or ()))
-        if staleness is not None and (address, staleness.cause) not in self._reported_causes:
+        if staleness is None:
+            return
+        record_staleness(staleness)
+        if (address, staleness.cause) not in self._reported_causes:
             self._reported_causes.add((address, staleness.cause))
             self.on_stale(staleness)
 

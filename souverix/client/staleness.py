@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import NamedTuple
 
 _EXPLANATIONS = {
@@ -46,3 +48,21 @@ class Staleness(NamedTuple):
         age = f"as of {self.as_of}" if self.as_of else "a domain has never synced"
         affected = self.domains and f" (affects {self.domains})"
         return f"may be stale ({age}): {_EXPLANATIONS[self.cause]}{affected}"
+
+
+_collected: ContextVar[list[Staleness]] = ContextVar("collected_staleness")
+
+
+@contextmanager
+def collect_staleness() -> Iterator[list[Staleness]]:
+    """Yields a list that receives the staleness of each reply within the block. Up-to-date replies add nothing."""
+    token = _collected.set([])
+    try:
+        yield _collected.get()
+    finally:
+        _collected.reset(token)
+
+
+def record_staleness(staleness: Staleness) -> None:
+    """Passes a reply's staleness to the enclosing `collect_staleness` block, if there is one."""
+    _collected.get([]).append(staleness)

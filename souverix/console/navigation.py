@@ -17,7 +17,7 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
 from souverix.client import AsyncClient, ClientError
-from souverix.client.absences import Absences, fetch_absences
+from souverix.client.staleness import collect_staleness
 from souverix.console.display import format_number
 from souverix.console.forms.action import get_denial_reason
 from souverix.console.frame import MENU
@@ -149,23 +149,24 @@ async def load_menu_counts(client: AsyncClient, domain: str) -> dict[str, str]:
 
 
 async def _fetch_counts(client: AsyncClient, domain: str) -> dict[str, str]:
-    site, reply, attention, pending = await asyncio.gather(
-        client.call(controller_pb2.GetSiteRequest()),
-        client.call(domain_pb2.GetDomainRequest(name=f"domains/{domain}", view=domain_pb2.DOMAIN_VIEW_SUMMARY)),
-        client.call(
-            attention_pb2.ListAttentionItemsRequest(
-                domain=domain, include_subtree=True, states=[attention_pb2.ATTENTION_STATE_OPEN], page_size=1
-            )
-        ),
-        client.call(
-            enrollment_pb2.ListEnrollmentsRequest(
-                domain=domain,
-                include_subtree=True,
-                stages=[enrollment_pb2.ENROLLMENT_STAGE_PENDING],
-                page_size=MAX_COUNTED_ENROLLMENTS,
-            )
-        ),
-    )
+    with collect_staleness() as stale_replies:
+        site, reply, attention, pending = await asyncio.gather(
+            client.call(controller_pb2.GetSiteRequest()),
+            client.call(domain_pb2.GetDomainRequest(name=f"domains/{domain}", view=domain_pb2.DOMAIN_VIEW_SUMMARY)),
+            client.call(
+                attention_pb2.ListAttentionItemsRequest(
+                    domain=domain, include_subtree=True, states=[attention_pb2.ATTENTION_STATE_OPEN], page_size=1
+                )
+            ),
+            client.call(
+                enrollment_pb2.ListEnrollmentsRequest(
+                    domain=domain,
+                    include_subtree=True,
+                    stages=[enrollment_pb2.ENROLLMENT_STAGE_PENDING],
+                    page_size=MAX_COUNTED_ENROLLMENTS,
+                )
+            ),
+        )
     counts = {
         "nodes": reply.domain.summary.subtree_node_count,
         "attention": attention.total_size,
@@ -175,13 +176,13 @@ async def _fetch_counts(client: AsyncClient, domain: str) -> dict[str, str]:
     if site.domain not in reply.domain.path:
         # A controller has only partial data for domains outside its own subtree.
         return dict.fromkeys(counts, "?")
-    absences = await fetch_absences(client, domain) if reply.domain.summary.unreachable_domain_count else Absences()
-    is_stale = bool(absences.unexpected)
+    # Every page polls the menu, so it relies on the controller's verdict instead of listing the domains.
+    is_stale = not all(staleness.is_on_schedule for staleness in stale_replies)
     marker = "*" if is_stale else ""
     labels = {entry: format_number(count) + marker for entry, count in counts.items() if count or is_stale}
     if pending.next_page_token:
         labels["enrollments"] = f"{len(pending.enrollments)}+{marker}"
-    if absences.only(domain).unexpected or not reply.domain.HasField("as_of_time"):
+    if (is_stale and reply.domain.HasField("unreachable_since_time")) or not reply.domain.HasField("as_of_time"):
         labels |= dict.fromkeys(("nodes", "enrollments", "conflicts"), "?")
     if not attention.complete:
         labels["attention"] = "?"

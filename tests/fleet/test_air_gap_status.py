@@ -115,7 +115,7 @@ def test_last_known_values_are_labelled_and_not_counted_as_live(fleet: Fleet, is
     outages_page = page_text(fleet, "/domains/island/outages")
     assert "This is not an outage" in outages_page
     assert "outage is ongoing" not in outages_page
-    assert "manual air-gapped lag" in page_text(fleet, "/domains/global")
+    assert "air-gapped, as of 1m ago" in page_text(fleet, "/domains/global")
     assert "On schedule: island (data from 1m ago)" in page_text(fleet, "/domains/global/policies")
 
 

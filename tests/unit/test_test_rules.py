@@ -17,6 +17,7 @@ MAY_SLEEP = {
     "memory_kafka.py": "the duration of a transaction, on the virtual clock",
     "slow_memory_link.py": "the delay of a line, on the clock of tests",
     "test_air_gap_review.py": "a slow import or export, on the virtual clock",
+    "test_api_keepalive.py": "the interval between two pings, by the clock of gRPC's transport",
     "test_clock.py": "tests the virtual clock itself",
     "test_etcd_quota.py": "a lease outlives its time to live by the clock of etcd",
     "test_hostile_relays.py": "a relay holds a command back from a real agent",
