@@ -8,6 +8,9 @@ from __future__ import annotations
 import re
 from typing import Any
 
+#: Starts the entry among a plan's warnings that only gives the age of the data from the sites that are on schedule.
+ON_SCHEDULE_PREFIX = "on schedule: "
+
 _UNITS_MS = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
 _UNITS_S = {unit: milliseconds / 1000 for unit, milliseconds in _UNITS_MS.items()}
 _DURATION_PART = re.compile(r"(\d+(?:\.\d+)?)(ms|[smhd])", re.ASCII)

@@ -15,7 +15,14 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from souverix.cli.output.output import Output
 from souverix.cli.output.times import format_age, parse_time
 from souverix.client import Client, ClientError
-from souverix.client.absences import MAX_NAMED_SITES, Absences, describe_problem, find_absences
+from souverix.client.absences import (
+    MAX_NAMED_SITES,
+    Absences,
+    describe_problem,
+    find_absences,
+    is_on_schedule,
+    is_opportunistic,
+)
 from souverix.client.staleness import Staleness
 from souverix.formatting import format_count
 from souverix.v1 import domain_pb2
@@ -61,6 +68,17 @@ class DataAgeReporter:
         """Reports that some of the last reply's domains have been unreachable since a time."""
         self._explain(since_time, self._find_queried_absences())
 
+    def note_age(self, text: str) -> None:
+        """Prints a note about the age of the data, unless the command has already printed one."""
+        if not self._has_shown_age:
+            self._has_shown_age = True
+            self._output.note(text)
+
+    def find_controllers_on_schedule(self) -> set[str]:
+        """Returns the controllers that are out of contact as planned. Empty if the domains cannot be listed."""
+        opportunistic = list(filter(is_opportunistic, self._domains))
+        return {domain.authority.record.controller for domain in self._domains if is_on_schedule(domain, opportunistic)}
+
     def find_absences(self, root: str) -> Absences:
         """Returns the absences in a domain's subtree. They are empty if the domains cannot be listed."""
         return find_absences(self._domains, root)
@@ -75,13 +93,10 @@ class DataAgeReporter:
         self._warn(absences.unexpected)
 
     def _show_age(self, as_of_time: Timestamp | None, reason: str) -> None:
-        if self._has_shown_age:
-            return
-        self._has_shown_age = True
         age = "the age of this data is unknown because at least one domain has never synced"
         if as_of_time is not None:
             age = f"as of {format_age(as_of_time)} ago"
-        self._output.note(f"{age} ({reason})" if reason else age)
+        self.note_age(f"{age} ({reason})" if reason else age)
 
     def _warn(self, sites: Sequence[domain_pb2.Domain]) -> None:
         new_sites = [site for site in sites if site.id not in self._warned_sites]

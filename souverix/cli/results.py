@@ -267,4 +267,4 @@ def warn_about_writes(session: Session, receipts: Iterable[WriteReceipt]) -> Non
 def print_data_age(session: Session, reply: Any) -> None:
     """Prints the age of the data in the latest reply, and warns about its sites that are not on schedule."""
     if session.output.is_table:
-        session.connection.data_age.report_age(reply.as_of_time if reply.HasField("as_of_time") else None)
+        session.data_age.report_age(reply.as_of_time if reply.HasField("as_of_time") else None)

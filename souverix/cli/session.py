@@ -16,6 +16,7 @@ import click
 
 from souverix.cli import completion
 from souverix.cli.connection import Connection, client_context, context_fields
+from souverix.cli.data_age import DataAgeReporter
 from souverix.cli.global_options import LIST_FORMATS, Format, get_global_settings, global_options
 from souverix.cli.groups import Group
 from souverix.cli.options import REASON, metadata_reason_option
@@ -51,6 +52,11 @@ class Session:
     def connection(self) -> Connection:
         """The API client. Raises BadInput if the connection options are missing or invalid."""
         return Connection(self.context, self.output)
+
+    @property
+    def data_age(self) -> DataAgeReporter:
+        """The reporter of the age of the command's data."""
+        return self.connection.data_age
 
     @property
     def context(self) -> Context:

@@ -54,7 +54,13 @@ from souverix.console.pages import (
 )
 from souverix.console.point_in_time import apply_point_in_time, live_view_url
 from souverix.console.view import PageLoader, PageView, with_index_lag
-from souverix.formatting import format_count, format_size, format_whole_duration, is_node_unreachable
+from souverix.formatting import (
+    ON_SCHEDULE_PREFIX,
+    format_count,
+    format_size,
+    format_whole_duration,
+    is_node_unreachable,
+)
 
 
 async def _show_resource_page(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> PageView:
@@ -167,6 +173,7 @@ class Renderer:
             "format_versions": format_versions,
             "field_label": comparison.field_label,
             "rollout_state": rollouts.format_rollout_state,
+            "ON_SCHEDULE_PREFIX": ON_SCHEDULE_PREFIX,
             "rollout_cause": rollouts.format_rollout_reason,
             "frame": frame,
             "MODES": display.MODES,

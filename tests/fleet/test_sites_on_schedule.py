@@ -48,7 +48,11 @@ def assert_console_warns_about(fleet: Fleet, *sites: str) -> None:
     assert overview.count('class="edge sync is-down"') == len(sites)
 
 
-def test_only_overdue_and_disconnected_sites_cause_warnings(fleet: Fleet) -> None:
+def add_sites_on_schedule(fleet: Fleet) -> tuple[Controller, Controller]:
+    """Adds an air gap, a periodic zone and an opportunistic zone that are out of contact, and a connected zone.
+
+    Returns the connected zone and the opportunistic zone.
+    """
     root, island = fleet.root, fleet.add_air_gapped_controller("island")
     zone, metered, ship = map(fleet.add_controller, ("zone", "metered", "ship"))
     root.ctl("set authority island --sync manual --sync-frequency 2h")
@@ -62,6 +66,16 @@ def test_only_overdue_and_disconnected_sites_cause_warnings(fleet: Fleet) -> Non
     fleet.partition(ship)
     fleet.partition(metered)
     fleet.advance(seconds=20)
+    return zone, ship
+
+
+def find_warnings(controller: Controller, command: str) -> str:
+    result = controller.ctl(command)
+    return "\n".join(re.findall("^(?:note|warning): .*", result.out + result.err, re.MULTILINE))
+
+
+def test_only_overdue_and_disconnected_sites_cause_warnings(fleet: Fleet) -> None:
+    root, (zone, ship) = fleet.root, add_sites_on_schedule(fleet)
     root.ctl("create policy global/sip --config app:port=1 --soak-time 1d --wave 'lab: id = n1' --yes")
     fleet.advance(seconds=40)
 
@@ -98,6 +112,56 @@ def test_only_overdue_and_disconnected_sites_cause_warnings(fleet: Fleet) -> Non
     assert "the sync with island is overdue (last sync 5h ago)" in root.ctl("get policies --domain island").err
     assert "note: global is out of sync" in ship.ctl("get policies --domain global").err
     assert not ship.api.GetSite(controller_pb2.GetSiteRequest()).between_syncs
+
+
+def test_a_plan_shows_the_age_of_sites_on_schedule_and_warns_about_the_others(fleet: Fleet) -> None:
+    root, (zone, _) = fleet.root, add_sites_on_schedule(fleet)
+    fleet.partition(zone)
+    fleet.advance(seconds=40)
+    ages = "island (data from 1m ago), metered (data from 1m ago), ship (data from 1m ago); the change arrives"
+
+    policy = "create policy global/sip --config app:port=1 --soak-time 1d --yes"
+    for command in (f"{policy} --dry-run", policy, "create job global/restart --action restart --yes"):
+        result = root.ctl(command)
+        lines = (result.out + result.err).splitlines()
+        assert sum(line.startswith(f"on schedule: {ages}") for line in lines) == 1, lines
+        warnings = [line for line in lines if re.match("note:|warning:", line) and "is withheld from" not in line]
+        assert [line.partition(": ")[2] for line in warnings] == ["zone cannot be reached"]
+    assert root.ctl("create policy ship/sip --config app:port=1 --soak-time 1d --yes").err.count("1m ago") == 1
+
+    document = "policy: {name: global/web, spec: {components: {web: {targetVersion: '2'}}}}"
+    page = console_page(fleet, "/do/create-policy?domain=global", {"document": document}).text
+    assert f'<p class="note verbatim">On schedule: {ages}' in page
+    assert '<p class="notice warn verbatim">zone cannot be reached' in page
+
+
+def test_an_opportunistic_zone_is_between_syncs_until_it_is_overdue(fleet: Fleet) -> None:
+    root, (_, ship) = fleet.root, add_sites_on_schedule(fleet)
+    root.ctl("create policy global/sip --config app:port=1 --soak-time 1d --wave 'lab: id = n1' --yes")
+    fleet.advance(seconds=10)
+    graph = "get graph controllers/ship-control --depth 1 --kind controller"
+
+    assert re.search("ship-control .* BETWEEN_SYNCS ", root.ctl("get peers").out)
+    assert re.search("global-control .* BETWEEN_SYNCS ", ship.ctl("get peers").out)
+    assert "control OK" in root.ctl(graph).out
+    status = root.ctl("rollout status global/sip").out
+    assert "ship is between syncs" in status
+    assert not re.search("cannot be reached|disconnected", status)
+    assert not re.search("is disconnected|out of sync", console_page(fleet, "/nodes/s1").text)
+    assert find_warnings(root, "rollout pause global/sip") == ""
+    assert find_warnings(root, "command ping s1") == ""
+    command_id = root.ctl("command ping s1").out.split()[1]
+    assert '<p class="note">Waiting for' in console_page(fleet, f"/commands/{command_id}").text
+    assert "may not sync for another 3h" in find_warnings(root, "command ping s1 --ttl 3h")
+
+    fleet.clock.block(seconds=5 * 3600)
+    fleet.advance(seconds=2 * RECONNECT_TIME_S)
+    assert re.search("ship-control .* DISCONNECTED ", root.ctl("get peers").out)
+    assert re.search("global-control .* DISCONNECTED ", ship.ctl("get peers").out)
+    assert "control DOWN" in root.ctl(graph).out
+    assert "ship cannot be reached" in root.ctl("rollout status global/sip").out
+    assert "domain ship is disconnected" in find_warnings(root, "rollout abort global/sip")
+    assert "the controller of ship is unreachable" in find_warnings(root, "command ping s1")
 
 
 def test_the_bundles_page_lists_a_command_until_its_result_arrives(fleet: Fleet) -> None:

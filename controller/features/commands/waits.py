@@ -16,7 +16,7 @@ from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from federation.events.aspects import LINK_STATE
-from souverix.formatting import format_exact_duration
+from souverix.formatting import format_exact_duration, format_whole_duration
 from souverix.v1 import command_pb2
 
 #: Limits on how much a connection schedule can extend the default TTL, in milliseconds. Limits are needed because all
@@ -57,14 +57,15 @@ class DeliveryForecaster:
         """
         is_at_most_once = semantics == command_pb2.DELIVERY_SEMANTICS_AT_MOST_ONCE
         max_wait_ms = MAX_AT_MOST_ONCE_WAIT_MS if is_at_most_once else MAX_DEFAULT_WAIT_MS
-        return max(
-            (
-                arrival.time_ms + int(grace_s(min(arrival.last_hop.interval_ms, max_wait_ms) / 1000) * 1000)
-                for arrival in self._predict_arrivals(domain, nodes)
-                if arrival.time_ms - self._issue_ms <= max_wait_ms
-            ),
-            default=self._issue_ms,
-        )
+        times_ms = [
+            arrival.time_ms + int(grace_s(min(arrival.last_hop.interval_ms, max_wait_ms) / 1000) * 1000)
+            for arrival in self._predict_arrivals(domain, nodes)
+            if arrival.time_ms - self._issue_ms <= max_wait_ms
+        ]
+        due_ms = self._freshness.unscheduled_sync_due_ms(domain)
+        if due_ms is not None and due_ms - self._issue_ms <= max_wait_ms:
+            times_ms.append(due_ms)
+        return max(times_ms, default=self._issue_ms)
 
     def predict_waits(self, domain: str, nodes: Sequence[str], expire_ms: int) -> Iterator[command_pb2.CommandWait]:
         """Yields one entry per cause of delivery delay.
@@ -79,6 +80,9 @@ class DeliveryForecaster:
                 cause="air-gapped; the command and its result travel by bundle",
                 air_gapped=True,
             )
+            return
+        if nodes and (due_ms := self._freshness.unscheduled_sync_due_ms(domain)) is not None:
+            yield self._predict_unscheduled_sync(domain, nodes, due_ms, expire_ms)
             return
         if nodes and self._freshness.unexpectedly_unreachable([domain]):
             cause = f"the controller of {domain} is unreachable"
@@ -103,6 +107,23 @@ class DeliveryForecaster:
                 result_time=timestamp(result_ms),
                 expires_first=expires_first,
             )
+
+    def _predict_unscheduled_sync(
+        self, domain: str, nodes: Sequence[str], due_ms: int, expire_ms: int
+    ) -> command_pb2.CommandWait:
+        """Describes the wait for a sync that can happen at any time until `due_ms`.
+
+        The delivery time is left unknown if the command may expire first, or if nodes have their own schedules.
+        """
+        wait = command_pb2.CommandWait(domain=domain, node_count=len(nodes))
+        if due_ms < expire_ms and not any(self._predict_arrivals(domain, nodes)):
+            wait.cause = f"{domain} is between syncs, and may sync earlier than expected"
+            wait.delivery_time.FromMilliseconds(due_ms)
+            wait.result_time.FromMilliseconds(due_ms)
+        else:
+            remaining = format_whole_duration((due_ms - self._freshness.now_ms) / 1000)
+            wait.cause = f"{domain} is between syncs, and may not sync for another {remaining}"
+        return wait
 
     def _predict_arrivals(self, domain: str, nodes: Sequence[str]) -> Iterator[_Arrival]:
         """Yields the predicted delivery times for nodes that depend on a connection or sync schedule.

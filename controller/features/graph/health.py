@@ -168,7 +168,7 @@ class EdgeEvaluator:
         if (
             since_ms is not None
             and self.freshness.get_link_schedule(hop) is None
-            and not self.freshness.is_air_gapped(self.topology.vertex_domain(f"{CONTROLLERS}/{peer}"))
+            and not self.freshness.is_between_syncs(self.topology.vertex_domain(f"{CONTROLLERS}/{peer}"))
         ):
             return HealthCondition(HealthState.DOWN, f"{reporter} is disconnected from {peer}", since_ms)
         if reporter == local_controller and peer in self.catching_up:
@@ -192,6 +192,8 @@ class EdgeEvaluator:
             reason = "is waiting for its next scheduled sync"
         elif self.freshness.is_air_gapped(domain):
             reason = "is air-gapped"
+        elif self.freshness.is_between_syncs(domain):
+            reason = "is between syncs"
         return HealthCondition(HealthState.UNKNOWN, f"the controller of {vertex} {reason}", since_ms)
 
     def _read_mode(self, vertex: str, domain: str) -> tuple[Mode, int | None]:

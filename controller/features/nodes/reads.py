@@ -143,7 +143,8 @@ class NodeReads(ServicePart):
         for delay in rollout_delays:
             if not freshness.schedules(node.domain) and freshness.is_disconnected(node.domain):
                 delay.reason = drift_pb2.DELAY_REASON_CONNECTION
-                link = "air-gapped" if freshness.is_air_gapped(node.domain) else "disconnected"
+                link = "between syncs" if freshness.is_between_syncs(node.domain) else "disconnected"
+                link = "air-gapped" if freshness.is_air_gapped(node.domain) else link
                 delay.message += f" (last known state; domain {node.domain} is {link})"
             elif row is not None and nodes.columns.explain_wait:
                 nodes.columns.explain_wait(row, freshness.now_ms, delay)

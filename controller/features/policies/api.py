@@ -320,7 +320,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
                 reply.warnings.extend(await downstream_severity_warnings(review, domain, effects.releases))
             reply.vulnerability_changes.extend(await compare_vulnerabilities(review, effects.releases))
 
-        reply.warnings.extend(coverage_warnings(self._replica, domain, reply.plan))
+        reply.warnings.extend(coverage_warnings(self._replica, domain))
         return reply
 
     async def _get_visible(self, name: str, caller: Caller) -> policy_pb2.Policy:

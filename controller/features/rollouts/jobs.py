@@ -86,6 +86,6 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
             *site_warnings(plan),
             *filter_warnings(state, domain, spec.strategy, spec.node_filter),
             *group_warnings(state, replica.nodes.groups, snapshot, request.name, rows),
-            *coverage_warnings(replica, domain, plan),
+            *coverage_warnings(replica, domain),
         ]
         return job_pb2.PreviewJobResponse(plan=plan, blockers=blockers, warnings=warnings)

@@ -17,13 +17,14 @@ from controller.fleet.rollouts.exceptions import get_restrictions
 from controller.fleet.rollouts.gates import find_site_revision
 from controller.fleet.rollouts.strategy import disruption_budget, get_step_limits
 from controller.fleet.state_view import StateView
+from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.filter import build_rollout_filter, reads_inventory
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.state.state import FederationState
-from souverix.formatting import format_count
+from souverix.formatting import ON_SCHEDULE_PREFIX, format_count, format_whole_duration
 from souverix.v1.plan_pb2 import PlannedSite, RolloutPlan
 from souverix.v1.rollout_pb2 import RolloutStrategy, RolloutWaveCounts
 
@@ -163,15 +164,18 @@ def describe_observe_only(state_view: StateView, owner: str) -> str:
     return ""
 
 
-def coverage_warnings(replica: Replica, owner: str, plan: RolloutPlan) -> Iterator[str]:
-    """Yields warnings if this replica's view of the nodes in the subtree of `owner` may be stale or incomplete."""
+def coverage_warnings(replica: Replica, owner: str) -> Iterator[str]:
+    """Yields warnings if this replica's view of the nodes in the subtree of `owner` may be stale or incomplete.
+
+    The sites that are on schedule share one entry, which starts with `ON_SCHEDULE_PREFIX`.
+    """
     freshness, tree = get_current_freshness(replica), replica.state.authority
-    # The plan already names its sites.
-    in_sites = (domain for site in plan.sites for domain in tree.list_subtree(site.domain))
-    planned = set(filter(freshness.is_air_gapped, in_sites))
-    unreachable = freshness.explain_unreachable(
-        [domain for domain in tree.list_subtree(owner) if domain not in planned]
-    )
+    absent = freshness.unreachable_domains(tree.list_subtree(owner))
+    on_schedule = set(filter(freshness.is_between_syncs, absent))
+    if sites := sorted(domain for domain in on_schedule if tree.records[domain].parent not in on_schedule):
+        names = format_name_list(f"{site} ({_describe_data_age(freshness, site)})" for site in sites)
+        yield f"{ON_SCHEDULE_PREFIX}{names}; the change arrives there with the next sync or bundle at the earliest"
+    unreachable = freshness.explain_unreachable([domain for domain in absent if domain not in on_schedule])
     yield from unreachable[:MAX_LISTED]
     if omitted := unreachable[MAX_LISTED:]:
         yield f"no current data from {format_count(len(omitted), 'more domain')}"
@@ -179,6 +183,12 @@ def coverage_warnings(replica: Replica, owner: str, plan: RolloutPlan) -> Iterat
         yield "this controller is still indexing some nodes"
     if not tree.is_within(owner, freshness.own_domain):
         yield f"this controller knows only the nodes in {freshness.own_domain} and its subdomains"
+
+
+def _describe_data_age(freshness: Freshness, domain: str) -> str:
+    if (as_of_ms := freshness.as_of_ms(domain)) is None:
+        return "no data yet"
+    return f"data from {format_whole_duration(max(0, freshness.now_ms - as_of_ms) / 1000)} ago"
 
 
 def format_name_list(names: Iterable[str]) -> str:

@@ -121,6 +121,7 @@ class RolloutReports(ServicePart):
                         selection,
                         groups,
                         name in unreachable,
+                        name in unreachable and freshness.is_between_syncs(name),
                         freshness.is_air_gapped(name),
                         freshness.measure_replay(name) is not None,
                         name in unreported,
@@ -187,7 +188,8 @@ def _iter_progress(
             row.controller_mode = controller_mode(name, freshness)
         are_all_open = top.is_stable or top.is_aborted or report.rollout.local_stops
         open_count = wave_count if are_all_open else max(1, status.released_waves)
-        row.status = classify_progress(row, open_count, is_unreachable=report.is_unreachable)
+        is_unreachable = report.is_unreachable and not report.is_between_syncs
+        row.status = classify_progress(row, open_count, is_unreachable=is_unreachable)
         rows.append(row)
     for row in group_progress(rows):
         if row.domain and (example := reports[row.domain].find_example(row.status, desired_states)):
@@ -218,6 +220,8 @@ class _DomainReport(NamedTuple):
     selection: RolloutSelection
     groups: GroupIndex
     is_unreachable: bool
+    #: Whether the domain is unreachable, but its opportunistic link is still on schedule.
+    is_between_syncs: bool
     is_air_gapped: bool
     is_replaying: bool
     #: Whether the domain, or a domain that relays its counts, has yet to report on the rollout.
@@ -336,7 +340,8 @@ class _DomainReport(NamedTuple):
         policy_status = parse_policy_status(policy_statuses, domain_rollout.name) or NodePolicyStatus()
         match state:
             case "deferred" if self.is_unreachable:
-                condition = "catching up" if self.is_replaying else "disconnected"
+                condition = "between syncs" if self.is_between_syncs else "disconnected"
+                condition = "catching up" if self.is_replaying else condition
                 node.reason = f"domain {domain_rollout.domain} is {condition}, so the node's state is unknown"
             case "deferred" if self.is_unreported and NODE_STATES[selection.states[index]] in ACTIVE:
                 node.reason = f"no report on this rollout yet from {domain_rollout.domain}"

@@ -26,7 +26,7 @@ import sys
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import filterfalse
+from itertools import filterfalse, starmap
 from typing import NamedTuple, Protocol
 
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -306,17 +306,24 @@ class Freshness:
         """Returns whether a domain's controller is unreachable only because links are closed until their next sync."""
         if self.schedules(domain):
             return True
-        if self.explain_stall(domain):
+        if self._is_log_stale or self.explain_stall(domain):
             return False
         if (air_gap := self.find_air_gap(domain)) is not None:
             return not air_gap.is_overdue
-        hops = self._hops_to(domain)
-        verdicts = [
-            self._is_closed_as_planned(hop, since_ms)
-            for position, hop in enumerate(hops, 1)
-            if (since_ms := self.get_link_down_since_ms(hop, hops[position:])) is not None
-        ]
-        return bool(verdicts) and all(verdicts)
+        closed_links = self._find_closed_links(domain)
+        return bool(closed_links) and all(starmap(self._is_closed_as_planned, closed_links.items()))
+
+    def unscheduled_sync_due_ms(self, domain: str) -> int | None:
+        """Returns the time by which the closed opportunistic links towards a domain must have synced to be on schedule.
+
+        Returns None unless the domain is between syncs, and none of the closed links is manual or has a schedule.
+        """
+        if not self.is_between_syncs(domain):
+            return None
+        closed_links = self._find_closed_links(domain)
+        if any(is_manual(self._state.authority, hop) or self.get_link_schedule(hop) for hop in closed_links):
+            return None
+        return max(map(int, starmap(self._get_overdue_ms, closed_links.items())), default=None)
 
     def find_air_gap(self, domain: str) -> AirGap | None:
         """Returns the air gap on the route to a domain, or None if there is none or any other link has failed.
@@ -519,17 +526,29 @@ class Freshness:
             return "is catching up"
         if (air_gap := self.find_air_gap(domain)) is not None:
             return "is air-gapped" + (", and its sync is overdue" if air_gap.is_overdue else "")
-        return "is between scheduled syncs" if self.schedules(domain) else "cannot be reached"
+        return "is between syncs" if self.is_between_syncs(domain) else "cannot be reached"
+
+    def _find_closed_links(self, domain: str) -> dict[Hop, int]:
+        """Maps each link towards a domain that is down to the result of `get_link_down_since_ms`."""
+        hops = self._hops_to(domain)
+        return {
+            hop: since_ms
+            for position, hop in enumerate(hops, 1)
+            if (since_ms := self.get_link_down_since_ms(hop, hops[position:])) is not None
+        }
 
     def _is_closed_as_planned(self, hop: Hop, since_ms: int) -> bool:
         """Returns whether a link's sync mode allows it to be down since `since_ms`, which is 0 if it was never up."""
-        tree, link = self._state.authority, recorded_link(self._state, hop)
-        if is_continuous_link(tree, hop) or link.reason == SYNC_OVERDUE:
+        link = recorded_link(self._historical_state or self._state, hop)
+        if is_continuous_link(self._state.authority, hop) or link.reason == SYNC_OVERDUE:
             return False
-        if link.HasField("next_sync_time"):
-            return True
+        return link.HasField("next_sync_time") or self.now_ms < self._get_overdue_ms(hop, since_ms)
+
+    def _get_overdue_ms(self, hop: Hop, since_ms: int) -> float:
+        """Returns when a link without a schedule, which is down since `since_ms`, becomes overdue. May be infinite."""
+        tree = self._state.authority
         allowance_ms = get_allowance_ms(tree, hop, 0 if is_manual(tree, hop) else DEFAULT_FREQUENCY_S) or math.inf
-        return self.now_ms < (since_ms or self._get_create_ms(hop.domain)) + allowance_ms
+        return (since_ms or self._get_create_ms(hop.domain)) + allowance_ms
 
     def _compute_air_gap(self, domain: str) -> AirGap | None:
         tree, hops = self._state.authority, self._hops_to(domain)

@@ -9,10 +9,12 @@ import time
 from collections import ChainMap
 from collections.abc import Coroutine, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import cached_property
 from typing import Any, NoReturn
 
 import click
 
+from souverix.cli.data_age import DataAgeReporter
 from souverix.cli.global_options import Format
 from souverix.cli.output.output import Output
 from souverix.cli.session import Session
@@ -155,6 +157,11 @@ class _FormSession(Session):
         super().__init__(ChainMap())
         self.connection = client
         self.output = _WarningCollector(outcome)
+
+    @cached_property
+    def data_age(self) -> DataAgeReporter:
+        """A reporter that lists domains with the user's client."""
+        return DataAgeReporter(self.connection, self.output)
 
     @property
     def context(self) -> NoReturn:

@@ -220,6 +220,6 @@ def format_rollout_reason(reason: str) -> str:
     """Formats a rollout reason as a sentence, dropping CLI hints for which the page has buttons."""
     cause = re.split(r"; (?:fix the cause |use --|[^;]*`)", humanize_message(reason))[0]
     # Capitalize only known words, because a reason can also start with a case-sensitive ID.
-    if re.match(r"(all|another|at|its?|no|node|the|wave) ", cause):
+    if re.match(r"(all|another|at|its?|no|node|on|the|wave) ", cause):
         cause = cause[0].upper() + cause[1:]
     return cause and f"{cause.rstrip('.')}."

@@ -53,7 +53,13 @@ def _is_air_gapped(peer: controller_pb2.Peer) -> bool:
     return peer.HasField("air_gap") and not peer.air_gap.overdue
 
 
-def _format_state(peer: controller_pb2.Peer) -> Text:
+def _is_disconnected(peer: controller_pb2.Peer) -> bool:
+    return peer.state == controller_pb2.PEER_STATE_DISCONNECTED and not _is_air_gapped(peer)
+
+
+def _format_state(peer: controller_pb2.Peer, *, on_schedule: bool = False) -> Text:
+    if on_schedule and _is_disconnected(peer):
+        return styled("BETWEEN_SYNCS")
     return styled("AIR_GAPPED") if _is_air_gapped(peer) else enum_cell(peer, "state")
 
 
@@ -144,7 +150,7 @@ def count_backlog(lag: connectivity_pb2.ReplicationLag) -> int:
 
 
 def _format_peer(peer: controller_pb2.Peer, *, on_schedule: bool) -> Text:
-    state = styled(_format_state(peer).plain) if on_schedule else _format_state(peer)
+    state = _format_state(peer, on_schedule=on_schedule)
     text = styled(f"{enum_field_name(peer, 'role').lower()} link ").append_text(state)
     if peer.HasField("last_seen_time"):
         text.append(f", seen {age(peer, 'last_seen_time')} ago")
@@ -351,7 +357,11 @@ def list_peers(session: Session) -> None:
     souverixctl get peers
     """
     reply = session.connection.call(controller_pb2.ListPeersRequest())
-    present_rows(session, reply, PEER_COLUMNS, reply.peers, "no peers")
+    on_schedule: set[str] = set()
+    if any(map(_is_disconnected, reply.peers)):
+        on_schedule = session.data_age.find_controllers_on_schedule()
+    columns = {**PEER_COLUMNS, "STATE": lambda peer: _format_state(peer, on_schedule=peer.controller in on_schedule)}
+    present_rows(session, reply, columns, reply.peers, "no peers")
 
 
 @group.command("lag", short_help="Show a domain's replication lag over time.")

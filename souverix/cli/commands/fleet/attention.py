@@ -116,7 +116,7 @@ def get_attention(session: Session, name: str, **option_values: Any) -> None:
         if not reply.complete:
             session.output.note("the controller has not finished evaluating the fleet; items may be missing or stale")
         if reply.HasField("unreachable_since_time"):
-            session.connection.data_age.report_unreachable_domains(reply.unreachable_since_time)
+            session.data_age.report_unreachable_domains(reply.unreachable_since_time)
         if reply.unknown_kinds:
             kinds = (enum_name(attention_pb2.AttentionKind.DESCRIPTOR, kind) for kind in reply.unknown_kinds)
             session.output.note(

@@ -8,7 +8,7 @@ from souverix.cli import options
 from souverix.cli.output.times import duration_seconds
 from souverix.cli.session import Session
 from souverix.client.rollouts import describe_planned_site, describe_restart, describe_update, vulnerability_lines
-from souverix.formatting import format_count, format_whole_duration
+from souverix.formatting import ON_SCHEDULE_PREFIX, format_count, format_whole_duration
 from souverix.v1 import job_pb2, plan_pb2, policy_pb2
 
 #: Maximum number of domains in a printed plan. JSON and YAML contain all of them.
@@ -82,12 +82,16 @@ def _print_preview(session: Session, lines: Iterable[str], problems: Iterable[st
             session.output.line(line)
     else:
         for problem in problems:
-            session.output.warn(problem)
+            if problem.startswith(ON_SCHEDULE_PREFIX):
+                session.data_age.note_age(problem)
+            else:
+                session.output.warn(problem)
 
 
 def _format_problems(preview: policy_pb2.PreviewPolicyResponse | job_pb2.PreviewJobResponse) -> Iterator[str]:
     yield from (f"blocker: {blocker}" for blocker in preview.blockers)
-    yield from (f"warning: {warning}" for warning in preview.warnings)
+    for warning in preview.warnings:
+        yield warning if warning.startswith(ON_SCHEDULE_PREFIX) else f"warning: {warning}"
 
 
 def _format_rollout_plan(plan: plan_pb2.RolloutPlan, verb: str) -> Iterator[str]:

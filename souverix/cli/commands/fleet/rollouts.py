@@ -164,9 +164,7 @@ def status(session: Session, name: str, targets_job: bool, subdomain: str | None
         rollout = _watch_rollout(session, rollout)
     report = session.connection.call(rollout_pb2.ExplainRolloutRequest(name=rollout.name, page_size=limit))
     if output.is_table:
-        if any(domain.unreachable for domain in report.domains):
-            absences = session.connection.data_age.find_absences(report.domains[0].domain)
-            excuse_planned_absences(report, absences)
+        _excuse_sites_on_schedule(session, report)
         show_rollout_details(session, rollout, report, limit)
     else:
         output.document({"rollout": as_document(rollout), **as_document(report)})
@@ -281,10 +279,18 @@ def _present_local_action(session: Session, reply: rollout_pb2.ControlRolloutRes
         session.output.warn(f"the rollout is still {enum_field_name(share, 'state').lower()} upstream")
 
 
+def _excuse_sites_on_schedule(session: Session, report: rollout_pb2.ExplainRolloutResponse) -> None:
+    if any(domain.unreachable for domain in report.domains):
+        excuse_planned_absences(report, session.data_age.find_absences(report.domains[0].domain))
+
+
 def _warn_about_partitions(session: Session, name: str) -> None:
     """Warns about disconnected domains, which may not receive a pause or abort in time."""
     with suppress(ApiError):  # The write has succeeded, so the command must not fail.
         report = session.connection.call(rollout_pb2.ExplainRolloutRequest(name=name, page_size=1))
+        # A site that is on schedule still deserves the warning if it may go on updating nodes.
+        if not any(domain.may_update for domain in report.domains):
+            _excuse_sites_on_schedule(session, report)
         for note in disconnected_domain_warnings(report.domains):
             session.output.warn(note)
 
