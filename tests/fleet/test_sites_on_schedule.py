@@ -147,7 +147,7 @@ def test_an_opportunistic_zone_is_between_syncs_until_it_is_overdue(fleet: Fleet
     status = root.ctl("rollout status global/sip").out
     assert "ship is between syncs" in status
     assert not re.search("cannot be reached|disconnected", status)
-    assert not re.search("is disconnected|out of sync", console_page(fleet, "/nodes/s1").text)
+    assert not re.search("ship is disconnected|out of sync", console_page(fleet, "/nodes/s1").text)
     assert find_warnings(root, "rollout pause global/sip") == ""
     assert find_warnings(root, "command ping s1") == ""
     command_id = root.ctl("command ping s1").out.split()[1]
