@@ -121,7 +121,7 @@ def test_a_plan_shows_the_age_of_sites_on_schedule_and_warns_about_the_others(fl
     ages = "island (data from 1m ago), metered (data from 1m ago), ship (data from 1m ago); the change arrives"
 
     policy = "create policy global/sip --config app:port=1 --soak-time 1d --yes"
-    for command in (f"{policy} --dry-run", policy, "create job global/restart --action restart --yes"):
+    for command in (f"{policy} --dry-run", policy, "create job global/restart --action 'restart app' --yes"):
         result = root.ctl(command)
         lines = (result.out + result.err).splitlines()
         assert sum(line.startswith(f"on schedule: {ages}") for line in lines) == 1, lines
