@@ -4,9 +4,8 @@
 BIN := .venv/bin
 # venv writes this file last, so it is missing if creating the environment was interrupted.
 VENV := $(BIN)/activate
-ifndef PYTHON
-PYTHON := $(if $(wildcard $(VENV)),$(BIN)/python,$(or $(shell tools/find-python),python3))
-endif
+# Evaluated on each use, because an earlier goal can delete the environment, as in `make clean setup`.
+PYTHON ?= $(shell test -e $(VENV) && echo $(BIN)/python || tools/find-python || echo python3)
 export PATH := $(CURDIR)/.tools/bin:$(PATH)
 # Tests start hundreds of processes. Without cached bytecode, each start would take twice as long.
 unexport PYTHONDONTWRITEBYTECODE
@@ -42,7 +41,7 @@ BASE ?= debian:bookworm-slim
 PROCESS_WORKERS ?= 4
 UV := $(BIN)/python tools/run_uv.py
 UV_INSTALL := $(UV) pip install --quiet --constraint requirements.lock --build-constraint requirements.lock
-INSTALL_TOOLS := @$(PYTHON) tools/install.py
+INSTALL_TOOLS = @$(PYTHON) tools/install.py
 PYTEST := $(BIN)/pytest --dist loadfile --no-loadscope-reorder
 IN_PROCESS_TESTS := tests/journey tests/fleet tests/simulation tests/scenarios tests/unit
 QUICK_TESTS := smoke or not federation

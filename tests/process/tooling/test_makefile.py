@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 import subprocess
@@ -28,6 +29,19 @@ def test_a_half_created_environment_is_completed(target: str, tmp_path: Path) ->
     assert creates_environment()
     (programs / "activate").touch()
     assert not creates_environment()
+
+
+def test_the_environment_is_recreated_after_clean_in_the_same_run(tmp_path: Path) -> None:
+    (tmp_path / "Makefile").symlink_to(ROOT / "Makefile")
+    for directory in ("proto", "tools", ".venv/bin"):
+        (tmp_path / directory).mkdir(parents=True)
+    (tmp_path / ".venv/bin/activate").touch()
+    # `make` runs `echo -m venv .venv`.
+    (tmp_path / "tools/find-python").write_text("#!/bin/sh\necho echo\n")
+    (tmp_path / "tools/find-python").chmod(0o755)
+
+    command = ["make", "clean", ".venv/bin/activate"]
+    assert "-m venv .venv" in subprocess.check_output(command, cwd=tmp_path, env={"PATH": os.defpath}, text=True)
 
 
 @pytest.mark.parametrize(
