@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from functools import cached_property
 from typing import Any
 
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -18,14 +17,15 @@ from souverix.client import Client, ClientError
 from souverix.client.absences import (
     MAX_NAMED_SITES,
     Absences,
+    build_ancestor_requests,
+    depends_on_route,
     describe_problem,
     find_absences,
-    is_on_schedule,
-    is_opportunistic,
+    select_on_schedule,
 )
 from souverix.client.staleness import Staleness
 from souverix.formatting import format_count
-from souverix.v1 import domain_pb2
+from souverix.v1 import controller_pb2, domain_pb2
 
 #: Younger data needs no explanation. Controllers allow a link the same time to reconnect.
 MAX_UNEXPLAINED_AGE_S = 10
@@ -40,6 +40,8 @@ class DataAgeReporter:
         self._last_query: Any = None
         self._has_shown_age = False
         self._warned_sites: set[str] = set()
+        self._has_warned = False
+        self._domains_by_root: dict[str, Sequence[domain_pb2.Domain]] = {}
         self._is_listing_domains = False
 
     def record_request(self, request: Any) -> None:
@@ -54,7 +56,9 @@ class DataAgeReporter:
         if staleness.is_on_schedule:
             reason = f"waiting for the next sync{staleness.domains and f' with {staleness.domains}'}"
             self._show_age(parse_time(staleness.as_of) if staleness.as_of else None, reason)
-        elif staleness.cause == "link" and (sites := self._find_named_absences(staleness.domains).unexpected):
+            return
+        self._has_warned = True
+        if staleness.cause == "link" and (sites := self._find_unexpected_sites(staleness.domains)):
             self._warn(sites)
         else:
             self._output.warn(staleness.describe())
@@ -76,16 +80,18 @@ class DataAgeReporter:
 
     def find_controllers_on_schedule(self) -> set[str]:
         """Returns the controllers that are out of contact as planned. Empty if the domains cannot be listed."""
-        opportunistic = list(filter(is_opportunistic, self._domains))
-        return {domain.authority.record.controller for domain in self._domains if is_on_schedule(domain, opportunistic)}
+        domains = self._fetch_domains("")
+        on_schedule_ids = select_on_schedule(domains)
+        return {domain.authority.record.controller for domain in domains if domain.id in on_schedule_ids}
 
     def find_absences(self, root: str) -> Absences:
         """Returns the absences in a domain's subtree. They are empty if the domains cannot be listed."""
-        return find_absences(self._domains, root)
+        return find_absences(self._fetch_domains(root), root)
 
     def _explain(self, as_of_time: Timestamp | None, absences: Absences) -> None:
         reason = ""
-        if absences.on_schedule and not absences.unexpected:
+        # The controller knows more about the route than the domains show, so its warning takes precedence.
+        if absences.on_schedule and not absences.unexpected and not self._has_warned:
             names = ", ".join(site.id for site in absences.on_schedule[:MAX_NAMED_SITES])
             omitted_count = len(absences.on_schedule[MAX_NAMED_SITES:])
             reason = f"waiting for the next sync with {names}{f' and {omitted_count} more' if omitted_count else ''}"
@@ -110,12 +116,14 @@ class DataAgeReporter:
                 "`souverixctl federation status`"
             )
 
-    def _find_named_absences(self, names: str) -> Absences:
-        """Returns the absences among `Staleness.domains`. An abbreviated list can stand for any domain."""
-        if not names:
-            return Absences()
-        named_ids, is_abbreviated = names.split(", "), names.endswith(" more")
-        return find_absences([domain for domain in self._domains if is_abbreviated or domain.id in named_ids])
+    def _find_unexpected_sites(self, names: str) -> Sequence[domain_pb2.Domain]:
+        """Returns the sites among `Staleness.domains` that are not on schedule."""
+        if names.endswith(" more"):  # An abbreviated list can stand for any domain that was queried.
+            return find_absences(self._fetch_domains(""), getattr(self._last_query, "domain", "")).unexpected
+        named_ids = names.split(", ") if names else []
+        sites = [site for name in named_ids for site in self.find_absences(name).only(name).unexpected]
+        site_ids = {site.id for site in sites}
+        return [site for site in sites if site.parent not in site_ids or site.air_gap.domain == site.id]
 
     def _find_queried_absences(self) -> Absences:
         """Returns the absences in the domains of the last request, if it asked for the latest data of whole domains."""
@@ -128,13 +136,32 @@ class DataAgeReporter:
         absences = self.find_absences(query.domain)
         return absences if query.include_subtree or not query.domain else absences.only(query.domain)
 
-    @cached_property
-    def _domains(self) -> Sequence[domain_pb2.Domain]:
-        """All visible domains. Empty if they cannot be listed, because the command itself has succeeded."""
-        self._is_listing_domains = True
-        try:
-            return self._client.fetch_all(domain_pb2.ListDomainsRequest(include_subtree=True)).domains
-        except ClientError:
-            return ()
-        finally:
-            self._is_listing_domains = False
+    def _fetch_domains(self, root: str) -> Sequence[domain_pb2.Domain]:
+        """Returns the subtree of `root`, or all visible domains, after the ancestors that can explain an absence.
+
+        The result is empty if the domains cannot be read, because the command itself has succeeded.
+        """
+        if root not in self._domains_by_root:
+            self._is_listing_domains = True
+            try:
+                self._domains_by_root[root] = self._list_with_ancestors(root) if root else self._list_visible()
+            except ClientError:
+                self._domains_by_root[root] = ()
+            finally:
+                self._is_listing_domains = False
+        return self._domains_by_root[root]
+
+    def _list_with_ancestors(self, root: str) -> Sequence[domain_pb2.Domain]:
+        domains = self._list_subtree(root)
+        if not domains or not depends_on_route(domains[0]):
+            return domains
+        requests = build_ancestor_requests(domains[0], self._client.call(controller_pb2.GetSiteRequest()))
+        return [*(self._client.call(request).domain for request in requests), *domains]
+
+    def _list_visible(self) -> Sequence[domain_pb2.Domain]:
+        # A request without a domain is denied, and audited, if the user has roles in separate subtrees.
+        site = self._client.call(controller_pb2.GetSiteRequest())
+        return [domain for top in site.visible_domains for domain in self._list_subtree(top)]
+
+    def _list_subtree(self, root: str) -> Sequence[domain_pb2.Domain]:
+        return self._client.fetch_all(domain_pb2.ListDomainsRequest(domain=root, include_subtree=True)).domains

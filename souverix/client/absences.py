@@ -4,7 +4,8 @@ A site is *on schedule* while its sync mode explains its absence:
 
 - An air gap is on schedule until its sync is overdue.
 - A periodic link is on schedule until it misses a sync.
-- An opportunistic link is on schedule for twice its sync frequency.
+- An opportunistic link is on schedule for twice its sync frequency. The data of the sites behind it also waits at their
+  own links, so the allowances on a route add up.
 
 The same rule applies in both directions, so a site that is on schedule sees its parent as on schedule too. The data of
 such a site is still only last known. Clients show its age, but warn only about the other sites.
@@ -12,18 +13,20 @@ such a site is still only last known. Clients show its age, but warn only about 
 
 from __future__ import annotations
 
+import math
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
+from itertools import dropwhile
 from typing import NamedTuple
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.client.client import AsyncClient
-from souverix.v1 import authority_pb2, connectivity_pb2, domain_pb2
+from souverix.v1 import authority_pb2, connectivity_pb2, controller_pb2, domain_pb2
 
-#: The default of `SyncStrategy.frequency`, and the number of such periods for which an opportunistic link may be down.
+#: The default of `SyncStrategy.frequency`, and the number of such periods after which an unscheduled link is overdue.
 DEFAULT_FREQUENCY_S = 900
-OPPORTUNISTIC_PERIODS = 2
+OVERDUE_PERIODS = 2
 
 #: Maximum number of sites that a message names.
 MAX_NAMED_SITES = 3
@@ -43,30 +46,46 @@ class Absences(NamedTuple):
         return Absences(*([site for site in sites if site.id == domain] for sites in self))
 
 
-def is_on_schedule(
-    domain: domain_pb2.Domain, related: Iterable[domain_pb2.Domain] = (), now_s: float | None = None
-) -> bool:
-    """Returns whether a domain's controller is out of contact as planned. False if the controller is reachable.
+def is_on_schedule(domain: domain_pb2.Domain, now_s: float | None = None) -> bool:
+    """Returns whether a domain is out of contact as planned, without regard to other links on the route to it."""
+    return domain.id in select_on_schedule([domain], now_s)
+
+
+def select_on_schedule(domains: Sequence[domain_pb2.Domain], now_s: float | None = None) -> set[str]:
+    """Returns the IDs of the domains whose controllers are out of contact as planned.
 
     Args:
-        domain: The domain, in any view.
-        related: Other domains, among which to look for an opportunistic link between the serving controller and
-            `domain`. Without them, only the domain's own link is considered.
-        now_s: The time that `domain` describes, in seconds since the epoch. Defaults to now.
+        domains: The domains in any view, parents first.
+        now_s: The time that `domains` describe, in seconds since the epoch. Defaults to now.
     """
-    if not _is_unreachable(domain) or domain.controller_revoked:
-        return False
-    if domain.HasField("air_gap"):
-        return not domain.air_gap.overdue
-    if domain.HasField("next_sync_time"):
-        return True
-    absent_s = (time.time() if now_s is None else now_s) - domain.unreachable_since_time.seconds
-    return any(
-        absent_s < OPPORTUNISTIC_PERIODS * (link.authority.record.sync.frequency.seconds or DEFAULT_FREQUENCY_S)
-        for link in (domain, *related)
-        # The link leads down to the domain, or up from the serving controller, whose own domain is reachable.
-        if (link.id in domain.path if _is_unreachable(link) else domain.id in link.path) and is_opportunistic(link)
-    )
+    now_s = time.time() if now_s is None else now_s
+    by_id = {domain.id: domain for domain in domains}
+    verdicts: dict[str, bool] = {}
+    # How long each domain behind an opportunistic link may be absent. The controller judges the other routes.
+    allowances_s: dict[str, float] = {}
+
+    def judge(domain: domain_pb2.Domain, nearer_id: str, link: domain_pb2.Domain) -> None:
+        """Judges a domain that is reached from the domain `nearer_id`, over the link from `link` to its parent."""
+        if domain.controller_revoked:
+            verdict = False
+        elif _has_schedule(domain):
+            verdict = not domain.air_gap.overdue
+        elif verdicts.get(nearer_id, True) and (nearer_id in allowances_s or _is_opportunistic(link)):
+            allowances_s[domain.id] = allowances_s.get(nearer_id, 0) + _get_allowance_s(link)
+            verdict = now_s - domain.unreachable_since_time.seconds < allowances_s[domain.id]
+        else:
+            verdict = False
+        verdicts[domain.id] = verdict
+
+    # An unreachable parent of a reachable domain is upstream of the serving controller, so the route leads upwards.
+    for child in (domain for domain in domains if not _is_unreachable(domain)):
+        while (parent := by_id.get(child.parent)) and _is_unreachable(parent) and parent.id not in verdicts:
+            judge(parent, child.id, child)
+            child = parent
+    for domain in filter(_is_unreachable, domains):
+        if domain.id not in verdicts:
+            judge(domain, domain.parent, domain)
+    return {domain_id for domain_id, verdict in verdicts.items() if verdict}
 
 
 def find_absences(domains: Sequence[domain_pb2.Domain], root: str = "", now_s: float | None = None) -> Absences:
@@ -74,16 +93,15 @@ def find_absences(domains: Sequence[domain_pb2.Domain], root: str = "", now_s: f
 
     A domain is omitted if its parent already explains its absence. `domains` must list parents before children.
     """
-    opportunistic = list(filter(is_opportunistic, domains))
+    on_schedule_ids = select_on_schedule(domains, now_s)
     on_schedule: list[domain_pb2.Domain] = []
     unexpected: list[domain_pb2.Domain] = []
     verdicts: dict[str, bool] = {}
     for domain in filter(_is_unreachable, domains):
-        parent_verdict = verdicts.get(domain.parent)
-        # The controller sets a domain's schedule only if no link on the route has failed.
-        is_behind_failure = parent_verdict is False and not _has_schedule(domain)
-        verdict = verdicts[domain.id] = not is_behind_failure and is_on_schedule(domain, opportunistic, now_s)
-        has_own_cause = verdict != parent_verdict or domain.air_gap.domain == domain.id
+        verdict = verdicts[domain.id] = domain.id in on_schedule_ids
+        has_own_cause = verdict != verdicts.get(domain.parent) or domain.air_gap.domain == domain.id
+        # Data that has also waited at the domain's own link is older than its parent's.
+        has_own_cause |= verdict and _get_allowance_s(domain) > 0
         if domain.id == root or (has_own_cause and (not root or root in domain.path)):
             (on_schedule if verdict else unexpected).append(domain)
     return Absences(on_schedule, unexpected)
@@ -95,15 +113,28 @@ async def fetch_absences(client: AsyncClient, root: str = "", as_of_time: Timest
     Raises:
         ApiError: If the domains cannot be listed, for example because the caller may not see `root`.
     """
-
-    async def list_domains(domain: str) -> Sequence[domain_pb2.Domain]:
-        request = domain_pb2.ListDomainsRequest(domain=domain, include_subtree=True, as_of_time=as_of_time)
-        return (await client.fetch_all(request)).domains
-
-    domains = await list_domains(root)
-    if root and domains and _is_unreachable(top := domains[0]) and not _has_schedule(top):
-        domains = await list_domains("")  # The cause may be an ancestor's link.
+    request = domain_pb2.ListDomainsRequest(domain=root, include_subtree=True, as_of_time=as_of_time)
+    domains = list((await client.fetch_all(request)).domains)
+    if root and domains and depends_on_route(domains[0]):
+        site = await client.call(controller_pb2.GetSiteRequest())
+        requests = build_ancestor_requests(domains[0], site, as_of_time)
+        domains[:0] = [(await client.call(request)).domain for request in requests]
     return find_absences(domains, root, as_of_time.seconds if as_of_time else None)
+
+
+def depends_on_route(domain: domain_pb2.Domain) -> bool:
+    """Returns whether the links of a domain's ancestors decide if the domain is on schedule."""
+    return bool(domain.parent) and _is_unreachable(domain) and not _has_schedule(domain)
+
+
+def build_ancestor_requests(
+    domain: domain_pb2.Domain, site: controller_pb2.GetSiteResponse, as_of_time: Timestamp | None = None
+) -> list[domain_pb2.GetDomainRequest]:
+    """Returns requests for the ancestors that the caller may read, parents first. Empty unless `depends_on_route`."""
+    if not depends_on_route(domain):
+        return []
+    visible_ids = dropwhile(lambda ancestor: ancestor not in site.visible_domains, domain.path[:-1])
+    return [domain_pb2.GetDomainRequest(name=f"domains/{ancestor}", as_of_time=as_of_time) for ancestor in visible_ids]
 
 
 def describe_problem(domain: domain_pb2.Domain) -> str:
@@ -118,10 +149,25 @@ def describe_problem(domain: domain_pb2.Domain) -> str:
     return f"{domain.id} is out of sync"
 
 
-def is_opportunistic(domain: domain_pb2.Domain) -> bool:
-    """Returns whether a domain has its own controller, which connects to its parent whenever it can."""
+def _is_opportunistic(domain: domain_pb2.Domain) -> bool:
     record = domain.authority.record
     return bool(record.controller) and record.sync.mode == authority_pb2.SYNC_MODE_OPPORTUNISTIC
+
+
+def _get_allowance_s(domain: domain_pb2.Domain) -> float:
+    """Returns how long data may wait at the link from a domain to its parent."""
+    record = domain.authority.record
+    frequency_s = record.sync.frequency.seconds
+    if not record.controller:
+        return 0
+    match record.sync.mode:
+        case authority_pb2.SYNC_MODE_PERIODIC:
+            return frequency_s or DEFAULT_FREQUENCY_S
+        case authority_pb2.SYNC_MODE_OPPORTUNISTIC:
+            return OVERDUE_PERIODS * (frequency_s or DEFAULT_FREQUENCY_S)
+        case authority_pb2.SYNC_MODE_MANUAL:
+            return OVERDUE_PERIODS * frequency_s or math.inf
+    return 0
 
 
 def _is_unreachable(domain: domain_pb2.Domain) -> bool:

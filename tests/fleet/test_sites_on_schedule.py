@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import re
+from unittest import mock
 
+from controller.fleet.twin.domain import compose_domain
 from souverix.v1 import controller_pb2
 from tests.fleet.console import console_page
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.wide import add_regions
 
 READS = (
     *("get nodes", "get nodes --count-by domain", "get attention", "get policies", "get commands", "get rollouts"),
@@ -196,3 +199,63 @@ def test_a_command_that_waits_for_a_bundle_raises_no_alert(fleet: Fleet) -> None
     command_id = fleet.root.ctl("command ping i1").out.split()[1]
 
     assert '<p class="note">Waiting for' in console_page(fleet, f"/commands/{command_id}").text
+
+
+def test_a_nested_site_is_judged_by_the_link_that_is_down(fleet: Fleet) -> None:
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    fleet.add_controller("ship", region)
+    fleet.add_user("bob", "viewer", "ship")
+    root.ctl("set authority ship --sync opportunistic --sync-frequency 2h")
+    fleet.advance(seconds=20)
+    fleet.partition(region)
+    fleet.advance(seconds=70)
+
+    assert "note: global is out of sync" in region.ctl("get nodes").err
+    assert "on schedule" not in root.ctl("federation status").out
+    assert "ship has been disconnected" in root.ctl("get overview ship").out
+    assert "ship is out of sync" in console_page(fleet, "/domains/ship/attention").text
+    assert "waiting for the next sync" not in root.ctl("get nodes", user="bob").err
+    assert console_page(fleet, "/domains/ship/attention", user="bob").is_success
+
+    fleet.heal(region)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    root.ctl("set authority ship --sync continuous")
+    root.ctl("set authority region --sync opportunistic --sync-frequency 2h")
+    fleet.advance(seconds=30)
+    fleet.partition(region)
+    fleet.advance(seconds=70)
+
+    assert "disconnected" not in root.ctl("get overview ship").out
+    assert "has been disconnected" not in console_page(fleet, "/domains/ship").text
+    assert "waiting for the next sync with ship" in root.ctl("get nodes --domain ship").err
+
+
+def test_explaining_the_age_of_one_zone_reads_no_other_zones(fleet: Fleet) -> None:
+    add_regions(fleet, regions=1, zones=10)
+
+    with mock.patch("controller.features.domains.api.compose_domain", wraps=compose_domain) as compose:
+        assert "z0003 is out of sync" in fleet.root.ctl("get nodes --domain z0003").err
+        fleet.root.ctl("get nodes --domain z0004")
+        assert "z0003 is out of sync" in console_page(fleet, "/domains/z0003/attention").text
+
+    assert {call.args[1] for call in compose.call_args_list} <= {"global", "region-0", "z0003", "z0004"}
+    assert compose.called
+
+
+def test_a_user_with_roles_in_two_sites_is_told_about_an_outage_without_a_denied_request(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    fleet.add_node("z1", zone)
+    for number in range(5):  # The controller names at most five domains.
+        zone.ctl(f"create domain rack-{number} --parent zone")
+    root.ctl("create domain lab --parent global")
+    root.ctl("create role-binding lab --role viewer --member user:bob")
+    fleet.add_user("bob", "viewer", "zone")
+    fleet.partition(zone)
+    fleet.advance(seconds=30)
+
+    for command in ("get nodes --domain zone", "get policies --domain zone"):
+        assert "note: zone is out of sync" in root.ctl(command, user="bob").err
+    for path in ("/nodes/z1", "/domains/zone/nodes", "/domains/zone/attention", "/domains/zone/policies"):
+        assert console_page(fleet, path, user="bob").is_success
+    fleet.advance(seconds=5)
+    assert "DENIED" not in root.ctl("get audit").out

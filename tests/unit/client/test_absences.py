@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from souverix.client.absences import describe_problem, find_absences, is_on_schedule
+from souverix.client.absences import describe_problem, find_absences, is_on_schedule, select_on_schedule
 from souverix.v1.domain_pb2 import Domain
 
 NOW_S = 1_000_000
@@ -86,3 +86,31 @@ def test_a_scheduled_link_hides_neither_the_age_nor_the_problems_of_sites_behind
         late,
     ) == (["region", "island"], ["late"])
     assert describe_problem(late) == "the sync with late is overdue"
+
+
+@pytest.mark.parametrize("region_absent_s", [None, 60], ids=["the parent's link failed", "the own link failed"])
+def test_an_opportunistic_link_that_is_up_excuses_no_other_link(region_absent_s: int | None) -> None:
+    domains = [
+        build_domain("global", 60),
+        build_domain("global/region", region_absent_s),
+        build_domain("global/region/zone"),
+        build_domain("global/region/zone/ship", authority=build_link("OPPORTUNISTIC")),
+    ]
+    assert list_ids(*domains) == ([], ["global"])
+
+
+@pytest.mark.parametrize(
+    ("mode", "allowance_h"), [("CONTINUOUS", 2), ("PERIODIC", 26), ("OPPORTUNISTIC", 50), ("MANUAL", 50)]
+)
+def test_allowances_add_up_behind_an_opportunistic_link(mode: str, allowance_h: int) -> None:
+    ship = build_domain("global/ship", 60, authority=build_link("OPPORTUNISTIC", HOUR_S))
+    for absent_s, expected in ((allowance_h * HOUR_S - 1, {"ship", "deck"}), (allowance_h * HOUR_S, {"ship"})):
+        deck = build_domain("global/ship/deck", absent_s, authority=build_link(mode, 24 * HOUR_S))
+        assert select_on_schedule([ship, deck], NOW_S) == expected
+
+
+def test_a_site_with_its_own_schedule_is_listed_with_its_own_age() -> None:
+    assert list_ids(
+        build_domain("region", 60, next_sync_time=NEXT_SYNC),
+        build_domain("region/daily", 20 * HOUR_S, next_sync_time=NEXT_SYNC, authority=build_link("PERIODIC")),
+    ) == (["region", "daily"], [])

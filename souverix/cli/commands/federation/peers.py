@@ -38,7 +38,7 @@ from souverix.cli.results import (
 )
 from souverix.cli.session import Session, Verbs
 from souverix.client import StatusCode
-from souverix.client.absences import is_on_schedule, is_opportunistic
+from souverix.client.absences import select_on_schedule
 from souverix.client.errors import ApiError, WaitedTooLong
 from souverix.formatting import enum_field_name, format_availability, format_count, format_duration, format_size
 from souverix.settings.options import option
@@ -207,12 +207,11 @@ def _format_domain_label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | 
 def build_domain_trees(domains: Sequence[domain_pb2.Domain], peers: Iterable[controller_pb2.Peer] = ()) -> list[Tree]:
     """Arranges domains into trees. Returns more than one tree if some parents are not visible to the caller."""
     peers_by_domain = {peer.domain: peer for peer in peers}
-    opportunistic_domains = list(filter(is_opportunistic, domains))
+    on_schedule_ids = select_on_schedule(domains)
     trees: list[Tree] = []
     branches: dict[str, Tree] = {}
     for domain in domains:  # Parents come before their children.
-        on_schedule = is_on_schedule(domain, opportunistic_domains)
-        label = _format_domain_label(domain, peers_by_domain.get(domain.id), on_schedule=on_schedule)
+        label = _format_domain_label(domain, peers_by_domain.get(domain.id), on_schedule=domain.id in on_schedule_ids)
         parent_branch = branches.get(domain.parent)
         branches[domain.id] = Tree(label) if parent_branch is None else parent_branch.add(label)
         if parent_branch is None:
