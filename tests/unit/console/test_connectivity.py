@@ -21,7 +21,7 @@ REPLAY = {"replay_required": True, "replay_total_messages": 900}
 @pytest.fixture(scope="module")
 def macros() -> Any:
     template = Renderer().templates.get_template("connectivity.html")
-    return template.make_module({"as_of_time": Timestamp(seconds=NOW_S)})
+    return template.make_module({"as_of_time": Timestamp(seconds=NOW_S), "is_site_on_schedule": False})
 
 
 @pytest.mark.parametrize(
