@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import ctypes
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,12 @@ class InProcess:
         return None
 
     def resident_mib(self) -> int:
-        """Returns the resident memory of this process."""
+        """Returns the resident memory of this process, without the free memory that glibc retains.
+
+        That amount depends on the tests that ran earlier, and could both hide a leak and look like one.
+        """
+        with suppress(AttributeError):  # Other C libraries lack this function.
+            ctypes.CDLL(None).malloc_trim(0)
         return resident_mib()
 
 
