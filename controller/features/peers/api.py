@@ -243,7 +243,7 @@ class ControllerService(ServicePart):
             state=peer_state(view),
             address=view.address,
             last_seen_time=optional_timestamp(view.last_seen_ms),
-            lag=_to_lag_message(sync_debt, view.last_in_sync_ms, now_ms) if sync_debt is not None else None,
+            lag=_to_lag_message(sync_debt, view, now_ms) if sync_debt is not None else None,
             last_error=view.last_error,
             limit_uses=[
                 child_limit_pb2.LimitUse(
@@ -298,9 +298,9 @@ def peer_state(view: PeerView) -> controller_pb2.PeerState:
     return controller_pb2.PEER_STATE_CATCHING_UP if is_behind else controller_pb2.PEER_STATE_LIVE
 
 
-def _to_lag_message(debt: SyncDebt, last_in_sync_ms: int | None, now_ms: int) -> connectivity_pb2.ReplicationLag:
+def _to_lag_message(debt: SyncDebt, view: PeerView, now_ms: int) -> connectivity_pb2.ReplicationLag:
     lag = connectivity_pb2.ReplicationLag(
-        last_sync_time=optional_timestamp(last_in_sync_ms),
+        last_sync_time=optional_timestamp(view.last_in_sync_ms),
         as_of_time=timestamp(now_ms),
         backlog=connectivity_pb2.SyncBacklog(
             messages=debt.by_kind.get("message", 0),
@@ -309,7 +309,12 @@ def _to_lag_message(debt: SyncDebt, last_in_sync_ms: int | None, now_ms: int) ->
             version_updates=debt.by_kind.get("version", 0),
         ),
     )
-    set_duration(lag.behind, debt.behind_ms)
+    # The debt covers only this controller's events. Without a link, the peer may have unseen events of its own.
+    is_linked = view.phase is not SyncPhase.CLOSED
+    if not is_linked and view.last_in_sync_ms is not None:
+        set_duration(lag.behind, max(0, now_ms - view.last_in_sync_ms))
+    elif is_linked or debt.events:
+        set_duration(lag.behind, debt.behind_ms)
     if debt.estimated_duration_ms is not None:
         set_duration(lag.estimated_duration, debt.estimated_duration_ms)
         lag.replay_eta.CopyFrom(timestamp(now_ms + debt.estimated_duration_ms))

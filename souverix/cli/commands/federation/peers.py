@@ -131,7 +131,7 @@ _NO_LAG = "nothing to send"
 def format_lag(lag: connectivity_pb2.ReplicationLag) -> str:
     """Formats the replication lag, with the backlog by kind: "3.75h behind, 120 events (113 messages, 7 config)"."""
     behind_s, event_count = duration_seconds(lag.behind), count_backlog(lag)
-    if not behind_s and not event_count:
+    if not event_count:
         return _NO_LAG
     backlog_breakdown = ", ".join(
         format_count(count, "message") if field.name == "messages" else f"{count} {field.name.removesuffix('_updates')}"

@@ -201,3 +201,20 @@ async def test_replay_has_no_eta_while_the_link_is_down(root: Controller) -> Non
     root.scripted.views = [view(phase=SyncPhase.CLOSED, debt=behind)]
     (cut,) = (await root.api.list_peers(controller_pb2.ListPeersRequest(), as_caller())).peers
     assert (cut.lag.backlog.messages, cut.lag.HasField("replay_eta")) == (12, False)
+
+
+@pytest.mark.parametrize("debt", [SyncDebt(0, 0, {}, 0.0, None), SyncDebt(9_000, 12, {"message": 12}, 0.0, None)])
+async def test_a_disconnected_peer_is_behind_since_its_last_sync(root: Controller, debt: SyncDebt) -> None:
+    root.scripted.views = [view(phase=SyncPhase.CLOSED, debt=debt, last_in_sync_ms=4_000)]
+
+    [peer] = (await root.api.list_peers(controller_pb2.ListPeersRequest(), as_caller())).peers
+
+    assert peer.lag.behind.ToMilliseconds() == peer.lag.as_of_time.ToMilliseconds() - 4_000
+
+
+async def test_a_disconnected_peer_without_a_sync_or_a_backlog_has_an_unknown_lag(root: Controller) -> None:
+    root.scripted.views = [view(phase=SyncPhase.CLOSED, last_in_sync_ms=None)]
+
+    [peer] = (await root.api.list_peers(controller_pb2.ListPeersRequest(), as_caller())).peers
+
+    assert not peer.lag.HasField("behind")
