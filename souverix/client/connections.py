@@ -13,13 +13,13 @@ from typing import NamedTuple
 
 import grpc
 
-from souverix.client.contexts import DEFAULT_TIMEOUT_S, Context, TlsMaterial
+from souverix.client.contexts import DEFAULT_TIMEOUT_S, EXPLICIT_SERVER_HINT, Context, TlsMaterial
 from souverix.client.errors import BadInput
 from souverix.client.pin_files import ContextVerifier
 from souverix.dial.attempts import DENIED_BY_PROXY, LOCAL_CLOCK_SUFFIX, NO_TLS
 from souverix.dial.dialer import Connection, Dialer, Unreachable
 from souverix.dial.validity import CLIENT_CERTIFICATE_PREFIX
-from souverix.trust.ca_pins import STOLEN_CA_SUFFIX
+from souverix.trust.ca_pins import SERVER_NAME_MARKER, STOLEN_CA_SUFFIX
 
 # A page of 1000 nodes with their inventories is a few MiB.
 MAX_REPLY_BYTES = 32 * 1024 * 1024
@@ -163,6 +163,9 @@ class Connections:
                 "do not use this server until you know who runs it; see "
                 "docs/security/certificates.md#how-clients-verify-a-controller"
             )
+        for cause in failure.causes.values():
+            if server_name := cause.partition(SERVER_NAME_MARKER)[2]:
+                return f"if this is the controller that you expect, set `server_name` to {server_name}"
         try:
             async with Dialer(is_blocking=self._is_blocking) as dialer:
                 timeout_s = PROBE_TIMEOUT_S + 2 * elapsed_s
@@ -180,7 +183,7 @@ class Connections:
             )
         return (
             f"{route} requires TLS; authenticate with `tls`, or use `token_file` and `ca` with the "
-            "controller's listen.user_address"
+            f"controller's listen.user_address; {EXPLICIT_SERVER_HINT}"
         )
 
 

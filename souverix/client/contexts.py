@@ -29,6 +29,9 @@ SCHEDULE_FILE = ".next-renewal"
 
 DEFAULT_TIMEOUT_S = 10
 
+#: Explains the most likely reason for missing credentials. See `resolve_context`.
+EXPLICIT_SERVER_HINT = "to use a context's credentials at another address, set both `context` and `server`"
+
 # A controller has only a few replicas, so more addresses are a mistake.
 MAX_ADDRESSES = 16
 # Larger than any private key or any token that fits in gRPC metadata.
@@ -117,7 +120,8 @@ class Context:
             if not (self.tls or self.ca or _LOOPBACK.fullmatch(match[1])):
                 raise BadInput(
                     f"TLS is required to connect to the non-loopback address {address}",
-                    "provide a certificate with `tls`, or run the command on the controller's host",
+                    "provide a certificate with `tls`, or run the command on the controller's host; "
+                    + EXPLICIT_SERVER_HINT,
                 )
         return list(dict.fromkeys(addresses))
 

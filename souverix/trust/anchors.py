@@ -14,7 +14,7 @@ from ipaddress import ip_address
 
 from cryptography import x509
 
-from souverix.trust.ca_pins import Anchor, CaPins, CaRef
+from souverix.trust.ca_pins import SERVER_NAME_MARKER, Anchor, CaPins, CaRef
 from souverix.trust.certificates import (
     MAX_CHAIN_LENGTH,
     certificate_identity,
@@ -76,9 +76,12 @@ def verify_server(
     chain = verify_chain(certificates, roots, now)
     with suppress(ValueError):
         name = str(ip_address(name.strip("[]")))
-    if name.lower() not in (*get_dns_names(chain.leaf), *get_ip_addresses(chain.leaf)):
-        raise CertificateRejected(Reason.OUT_OF_SCOPE, f"the certificate of {chain.identity} is not valid for {name}")
     anchor = build_anchor(chain.certificates[1:])
+    if name.lower() not in (*get_dns_names(chain.leaf), *get_ip_addresses(chain.leaf)):
+        message = f"the certificate of {chain.identity} is not valid for {name}"
+        if anchor.server_name in get_dns_names(chain.leaf) and pins.accepts(anchor.cas):
+            message += f"{SERVER_NAME_MARKER}{anchor.server_name}"
+        raise CertificateRejected(Reason.OUT_OF_SCOPE, message)
     if (
         previous is not None
         and anchor.server_name not in (_strip_nodes_label(name), previous.server_name)

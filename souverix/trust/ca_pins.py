@@ -37,6 +37,8 @@ MAX_CONTACTED_KEYS: Final = 16
 
 #: How the rejection of a revoked or replaced CA ends.
 STOLEN_CA_SUFFIX = ", so its holder may be a stolen controller"
+#: Precedes the server name at the end of the rejection of a trusted certificate that lacks the expected name.
+SERVER_NAME_MARKER = "; its server name is "
 
 DomainPath = tuple[str, ...]
 

@@ -88,15 +88,20 @@ def env(session: Session) -> None:
     name to verify in the controller's certificate. A variable that does not apply to the context is empty.
 
     If the context has several addresses, the command connects to find the leader. If the context has no server name,
-    the command connects to read the name from the verified certificate.
+    the command connects to check the settings. A certificate that is valid for the address, which is usual only for an
+    IP address, then supplies the name. Otherwise, the command fails and shows the name to pass in --server-name.
+
+    To select a replica, pass both --context and --server. On its own, --server ignores the default context.
 
     \b
     souverixctl config env --context region-a
+    souverixctl config env --context region-a --server c2.region-a.example:7443
     eval "$(souverixctl config env)"
     """
     context = session.context
-    addresses, uses_tls = context.addresses(), context.credentials() is not None
-    server_name = (context.server_name or _fetch_server_name(session)) if uses_tls else ""
+    addresses = context.addresses()
+    context.credentials()  # Rejects unusable TLS settings, even if the command does not connect.
+    server_name = context.server_name or _fetch_server_name(session)
     variables = {
         "ADDR": _find_leader_address(session) if len(addresses) > 1 else addresses[0],
         "CERTS": os.path.abspath(context.tls) if context.tls else "",
@@ -113,8 +118,13 @@ def env(session: Session) -> None:
 
 
 def _fetch_server_name(session: Session) -> str:
-    """Connects, and returns the name of the domain that the context is pinned to. Raises `ApiError`."""
+    """Connects, and returns the name of the domain that the context is pinned to, or an empty string without TLS.
+
+    Raises `ApiError`, for example if the server requires TLS and the context has none.
+    """
     session.connection.call(access_pb2.WhoAmIRequest())
+    if session.context.credentials() is None:
+        return ""
     pin_file, server = find_context_pins(session.context)
     return pin_file.read().anchors[server].server_name
 

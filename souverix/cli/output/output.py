@@ -38,7 +38,7 @@ RESULT_WIDTH = 100_000
 _UNSAFE_IN_JSON = re.compile("[\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
 # Matches client setting names in messages, so that they can be replaced with the equivalent CLI option.
 _SETTING_PATTERN = re.compile(
-    "`(server|principal|tls|cert|key|ca|token_file|server_name|timeout|current|request_id|limit)(?:_s)?`"
+    "`(context|server|principal|tls|cert|key|ca|token_file|server_name|timeout|current|request_id|limit)(?:_s)?`"
 )
 _CONTINUATION = "    | "
 

@@ -15,7 +15,7 @@ from souverix.cli.exit_codes import ExitCode
 from souverix.trust.channels import ListenerTls
 from souverix.trust.files import ReloadedCredentials
 from souverix.trust.identity import Kind
-from souverix.v1 import controller_pb2
+from souverix.v1 import access_pb2, controller_pb2
 from tests.support.builders.certificates import CertificateTree
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import ErrorReply, ScriptedController, ctl
@@ -76,12 +76,41 @@ async def test_a_missing_server_name_comes_from_the_verified_certificate(
     assert variables["SERVER_NAME"] == certificate_tree.controller("region-a").read().controller_name()
 
 
+async def test_a_server_option_without_the_context_fails_with_working_advice(
+    tls: Path, tls_port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("souverix.cli.connection.RETRY_FOR_S", 0)
+    await ctl("config", "set-context", "hq", "--server", UNUSED_ADDRESS, "--tls", str(tls))
+    server = ("--server", f"127.0.0.1:{tls_port}")
+
+    result = await ctl("config", "env", *server)
+
+    assert (result.exit_code, result.out) == (ExitCode.UNAVAILABLE, "")
+    assert "set both --context and --server" in result.err
+    variables, _ = await read_variables("--context", "hq", *server)
+    assert variables["CERTS"] == str(tls)
+
+
+async def test_a_host_name_that_the_certificate_lacks_fails_with_the_name_to_use(
+    certificate_tree: CertificateTree, tls: Path, tls_port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("souverix.cli.connection.RETRY_FOR_S", 0)
+    name = certificate_tree.controller("region-a").read().controller_name()
+    options = ("--server", f"127.0.0.1:{tls_port}", "--tls", str(tls))
+
+    result = await ctl("auth", "whoami", *options, "--server-name", "hq.example")
+
+    assert result.exit_code == ExitCode.UNAVAILABLE
+    assert f"set --server-name to {name}\n" in result.err
+
+
 async def test_an_unverified_server_cannot_supply_its_name(tls_port: int, tmp_path: Path) -> None:
     stranger = CertificateTree(tmp_path / "other").leaf("region-a", Kind.USER, "alice").certificate.parent
 
     result = await ctl("config", "env", "--server", f"127.0.0.1:{tls_port}", "--tls", str(stranger))
 
     assert (result.exit_code, result.out) == (ExitCode.UNAVAILABLE, "")
+    assert "its server name is" not in result.err
 
 
 async def test_a_controller_without_a_leader_still_has_an_address(
@@ -90,6 +119,7 @@ async def test_a_controller_without_a_leader_still_has_an_address(
     monkeypatch.setattr("souverix.cli.connection.RETRY_FOR_S", 0)
     rejection = ErrorReply(grpc.StatusCode.UNAVAILABLE, "this replica is a standby", reason="NOT_LEADER")
     controller.on(controller_pb2.ListControllersRequest, rejection)
+    controller.on(access_pb2.WhoAmIRequest, access_pb2.WhoAmIResponse())
     standby = await serve(controller)
 
     variables, warnings = await read_variables("--server", f"{UNUSED_ADDRESS},{standby}")
@@ -98,10 +128,13 @@ async def test_a_controller_without_a_leader_still_has_an_address(
     assert "failed to find the leader" in warnings
 
 
-async def test_a_plaintext_context_clears_the_tls_variables() -> None:
-    result = await ctl("config", "env", "--server", UNUSED_ADDRESS)
+async def test_a_plaintext_context_clears_the_tls_variables(serve: Serve, controller: ScriptedController) -> None:
+    controller.on(access_pb2.WhoAmIRequest, access_pb2.WhoAmIResponse())
+    address = await serve(controller)
 
-    assert result.out == f"export ADDR={UNUSED_ADDRESS}\nexport CERTS=''\nexport SERVER_NAME=''\n"
+    result = await ctl("config", "env", "--server", address)
+
+    assert result.out == f"export ADDR={address}\nexport CERTS=''\nexport SERVER_NAME=''\n"
     assert "-plaintext" in result.err
 
 
