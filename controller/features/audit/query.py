@@ -86,8 +86,8 @@ class AuditQuery:
         """Raises `NotFound` if the requested name has matched neither a resource nor an entry."""
         if not self.is_name_known:
             raise NotFound(
-                f"no resource or audit entry visible to you matches {self._requested_name[:200]!r}; specify "
-                "the name as ID, DOMAIN/ID or KIND/DOMAIN/ID",
+                f"no resource or audit entry visible to you matches {self._requested_name[:200]!r}; check that the "
+                "resource exists, or omit the resource filter to see all entries",
                 field="resource",
             )
 
