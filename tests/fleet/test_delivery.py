@@ -238,3 +238,25 @@ def test_a_policy_without_a_strategy_completes_only_when_its_nodes_have_applied_
     daemon.version = "1.5"
     sites.wait(90)
     assert sites.get_state() == "COMPLETED", "later drift does not reopen the rollout"
+
+
+def test_a_node_that_a_rollout_is_updating_needs_attention_only_for_other_drift(sites: Sites) -> None:
+    root, plain, drifted = sites.fleet.root, sites.add_node("a"), sites.add_node("b")
+    sites.add_exporter(drifted)
+    strategy = {"maxUnavailable": "2", "soakTime": "10s"}
+    sites.start(strategy)
+    sites.ctl("set desired-state b --version exporter=2.0-bad")
+    sites.wait_until(lambda: root.attention("UPDATE_FAILED"), step_s=10)
+
+    plain.has_calls = drifted.has_calls = True
+    sites.push("2.0", strategy)
+    sites.wait(10)
+    assert root.node_ids("drift.state = DRIFTING") == ["a", "b"]
+    [item] = root.attention("NODE_DRIFT")
+    assert item.resource == "nodes/b"
+    assert "drifted fields: components.exporter.target_version;" in str(item)
+
+    plain.crashes_on, plain.has_calls = "2.0", False
+    sites.wait_until(lambda: len(root.attention("UPDATE_FAILED")) == 2, step_s=10)
+    sites.wait(5)
+    assert "nodes/a" in {item.resource for item in root.attention("NODE_DRIFT")}

@@ -17,7 +17,9 @@ from controller.features.attention.node_check import (
     NodeBatch,
     node_check,
 )
+from controller.fleet.assignment.record import Assignment, Step, find_step_in_progress
 from controller.fleet.attention.rules import Severity
+from controller.fleet.drift_waivers import POLICY_FIELD
 from controller.fleet.lifecycle.updates import UNSUCCESSFUL_STATES
 from controller.fleet.state_view import optional_ms, summarize_names
 from controller.fleet.twin.component_drift import DriftObject
@@ -31,6 +33,9 @@ from souverix.v1 import attention_pb2, drift_pb2, node_pb2
 
 #: Maximum number of fields listed in a message.
 MAX_LISTED_FIELDS = 3
+
+#: How often a node is checked while a rollout explains its drift. A step that succeeds does not trigger a check.
+STEP_RECHECK_MS = 30_000
 
 NODE_DRIFT = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_DRIFT,
@@ -54,20 +59,34 @@ def _drifting_members(fleet: NodeBatch) -> Iterator[GroupMembers]:
     override_time_ms = np.where(fleet.column("drifts_from_own"), fleet.column("desired_ms"), NEVER)
     applied_ms = np.minimum(fleet.column("report_ms"), fleet.column("applied_ms"))
     since_ms = np.maximum.reduce([fleet.column("drift_policies_ms"), override_time_ms, applied_ms])
+    # The columns do not show which of the drifted fields a step is changing.
+    is_updating = fleet.where(lambda steps: _find_policy_step(Assignment.FromString(steps)) is not None, "steps")
+    since_ms[is_updating] = NEVER
     severity = np.maximum(fleet.column("drift_severity"), int(Severity.LOW))
     yield GroupMembers(NODE_DRIFT, True, since_ms, severity)
 
 
 @node_check(stages=OPERATING_STAGES, candidates=_has_assigned_drift, members=_drifting_members)
 def check_drift(node: CheckedNode) -> Iterator[Condition]:
-    """Reports a node's drifted fields. The most severe field determines the item's severity."""
+    """Reports a node's drifted fields. The most severe field determines the item's severity.
+
+    The fields that a rollout is updating are not reported until the step fails or times out.
+    """
     drift = node.drift
     if drift.valid_until_ms < sys.maxsize:
         node.requeue_at(drift.valid_until_ms)
-    if not drift.assigned_objects:
+    differences = drift.assigned_objects
+    if differences and (step := _find_policy_step(drift.node.record)):
+        node.requeue_at(node.now_ms + STEP_RECHECK_MS)
+        components = {component.name for component in step.components}
+        differences = [
+            entry for entry in differences if entry.field != POLICY_FIELD and entry.governed.component not in components
+        ]
+    if not differences:
         return
-    worst_first = sorted(drift.assigned_objects, key=lambda entry: (-entry.severity, entry.field))
+    worst_first = sorted(differences, key=lambda entry: (-entry.severity, entry.field))
     fields = summarize_names([_format_field(entry) for entry in worst_first], MAX_LISTED_FIELDS)
+    score = sum(WEIGHTS.get(entry.severity, 0.0) for entry in differences)
     worst_weight = WEIGHTS.get(worst_first[0].severity, 0.0)
     yield node.condition(
         NODE_DRIFT,
@@ -77,8 +96,14 @@ def check_drift(node: CheckedNode) -> Iterator[Condition]:
         f"get drift {node.subject}",
         # Drift with a missing or unknown severity has no weight, but should still be reported.
         Severity(min(max(worst_first[0].severity, Severity.LOW), Severity.CRITICAL)),
-        max(1.0, drift.score / worst_weight) if worst_weight else 1.0,
+        max(1.0, score / worst_weight) if worst_weight else 1.0,
     )
+
+
+def _find_policy_step(assignment: Assignment) -> Step | None:
+    """Returns the step of a policy rollout that the node is applying or soaking, or None."""
+    step = find_step_in_progress(assignment)
+    return None if step is None or step.command_id else step
 
 
 def _drift_since_ms(node: CheckedNode) -> int:
