@@ -87,8 +87,9 @@ KAFKA_POM = f"""\
 """
 MAVEN_COPY_GOAL = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies"
 
-#: All Go builds use the same flags, so that they share the compiled standard library.
-GO_FLAGS = ("-trimpath", "-ldflags=-s -w")
+GO_LINK_FLAGS = "-ldflags=-s -w"
+#: All Go builds use the same compiler flags, so that they share the compiled standard library.
+GO_FLAGS = ("-trimpath", GO_LINK_FLAGS)
 
 
 class SourceUnavailable(Exception):
@@ -242,7 +243,9 @@ def grpcurl_from_go() -> None:
     """Builds grpcurl from its pinned Go module."""
     with tempfile.TemporaryDirectory(dir=TOOLS) as scratch:
         module = f"github.com/fullstorydev/grpcurl/cmd/grpcurl@{GRPCURL_VERSION}"
-        run("go", "install", *GO_FLAGS, module, env={"GOBIN": scratch})
+        # Without this linker variable, grpcurl calls itself a development build.
+        link_flags = f"{GO_LINK_FLAGS} -X main.version={GRPCURL_VERSION}"
+        run("go", "install", "-trimpath", link_flags, module, env={"GOBIN": scratch})
         place(Path(scratch) / "grpcurl", "grpcurl")
 
 
