@@ -40,7 +40,6 @@ ATTENTION_ITEMS = {
     (attention_pb2.ATTENTION_KIND_UPDATE_FAILED, f"nodes/{STANDBY}"),
     (attention_pb2.ATTENTION_KIND_NODE_DRIFT, f"nodes/{STANDBY}"),
 }
-MAX_ATTENTION_ITEMS = 5
 
 #: How long a connectivity state must last to count as visible.
 VISIBLE_S = 5
@@ -60,6 +59,9 @@ def check_demo(demo: Demo) -> None:
         eventually(lambda: _check_custody(_get_node(client, ACTIVE)))
         eventually(_check_failed_rollout)
         assert _has_expected_attention_items(client), "the failed release's attention items have disappeared"
+    with demo.federation.client(ISLAND) as client:
+        [parent] = client.call(controller_pb2.ListPeersRequest()).peers
+        assert not parent.last_error, f"{ISLAND} has dialled its parent: {parent}"
     home = httpx.get(demo.console_url(), follow_redirects=True, timeout=DEADLINE_S, trust_env=False)
     assert ISLAND in home.text, f"the console does not show the fleet: HTTP {home.status_code}"
 
@@ -98,18 +100,12 @@ def check_demo(demo: Demo) -> None:
 def _has_expected_attention_items(client: Client) -> bool:
     """Returns whether the queue has all `ATTENTION_ITEMS`, including any that are acknowledged or snoozed.
 
-    Raises `AssertionError` if it has any other item, except for the drift of a node that `ROLLOUT` is updating.
+    Raises `AssertionError` if it has any other item.
     """
     states = set(attention_pb2.AttentionState.keys()) - {"ATTENTION_STATE_UNSPECIFIED"}
     items = client.fetch_all(attention_pb2.ListAttentionItemsRequest(states=states)).items
-    unexpected = [
-        item
-        for item in items
-        if (item.kind, item.resource) not in ATTENTION_ITEMS
-        and (item.kind, item.domain) != (attention_pb2.ATTENTION_KIND_NODE_DRIFT, HARBOUR_ZONE)
-    ]
+    unexpected = [item for item in items if (item.kind, item.resource) not in ATTENTION_ITEMS]
     assert not unexpected, f"the demo starts with unexpected attention items: {unexpected}"
-    assert len(items) <= MAX_ATTENTION_ITEMS, f"the demo starts with {len(items)} attention items"
     return {(item.kind, item.resource) for item in items} >= ATTENTION_ITEMS
 
 

@@ -17,7 +17,7 @@ def main(path: str, action: str) -> None:
     """Inject a fault into the demo.
 
     \b
-    partition  Drop the connection between zone-a1 and its region.
+    partition  Drop the connection between zone-a1 and its region, and wait for the root to notice.
     heal       Restore the connection, and wait for the controllers to sync.
     failover   Kill zone-a1's leader, and wait for a standby to take over.
     sail       Send zone-a2's ferries on a voyage, during which their links fail.

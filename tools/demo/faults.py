@@ -10,14 +10,20 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from souverix.client import ClientError
+from souverix.v1 import domain_pb2
 from tools.demo.fault_client import SUCCESS
-from tools.demo.federation import LEASE_TTL_S, REGION, ZONE, Demo
+from tools.demo.federation import LEASE_TTL_S, REGION, ROOT, ZONE, Demo
 from tools.demo.ferries import LEG_S, VOYAGE
+from tools.lab.waiting import wait_until
 
 
 def partition(demo: Demo) -> Iterator[str]:
-    """Closes the zone's TCP connections to its parent, and rejects new ones."""
+    """Closes the zone's TCP connections to its parent, rejects new ones, and waits until the root reports that."""
     demo.uplink.cut()
+    yield "Dropped the connection. Waiting for the root to notice."
+    request = domain_pb2.GetDomainRequest(name=f"domains/{ZONE}")
+    with demo.federation.client(ROOT) as client:
+        wait_until(lambda: client.call(request).domain.HasField("unreachable_since_time"), "the root to notice")
     yield f"{ZONE} is disconnected from {REGION}."
 
 

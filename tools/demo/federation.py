@@ -184,6 +184,8 @@ def running_demo(directory: Path, log: str) -> Iterator[Demo]:
         heartbeat_interval_s=HEARTBEAT_INTERVAL_S,
         admins=[f"user:{SIMULATOR_USER}", f"user:{COLLEAGUE}"],
     )
+    # Until its first bundle brings this strategy, the island would dial its parent and record the failure.
+    federation.configure(ISLAND, 'sync.mode = "manual"')
     with running_fork_server() as fork_server, LinkProxy(federation.address(REGION)) as uplink:
         federation.parent_addresses[federation.plan(ZONE).controller] = [uplink.endpoint]
         with federation:
