@@ -236,6 +236,7 @@ class ControllerService(ServicePart):
         ledger_entry = self._ledger.peer(view.controller)
         if ledger_entry is not None and (sync_debt is None or view.phase is SyncPhase.CLOSED):
             sync_debt = self._compute_bundle_debt(view.controller, now_ms)
+        import_ms = ledger_entry.import_time.ToMilliseconds() if ledger_entry is not None else 0
         peer = controller_pb2.Peer(
             controller=view.controller,
             domain=view.domain,
@@ -243,7 +244,7 @@ class ControllerService(ServicePart):
             state=peer_state(view),
             address=view.address,
             last_seen_time=optional_timestamp(view.last_seen_ms),
-            lag=_to_lag_message(sync_debt, view, now_ms) if sync_debt is not None else None,
+            lag=_to_lag_message(sync_debt, view, import_ms, now_ms) if sync_debt is not None else None,
             last_error=view.last_error,
             limit_uses=[
                 child_limit_pb2.LimitUse(
@@ -298,7 +299,8 @@ def peer_state(view: PeerView) -> controller_pb2.PeerState:
     return controller_pb2.PEER_STATE_CATCHING_UP if is_behind else controller_pb2.PEER_STATE_LIVE
 
 
-def _to_lag_message(debt: SyncDebt, view: PeerView, now_ms: int) -> connectivity_pb2.ReplicationLag:
+def _to_lag_message(debt: SyncDebt, view: PeerView, import_ms: int, now_ms: int) -> connectivity_pb2.ReplicationLag:
+    """Builds a peer's lag. `import_ms` is when the peer's last bundle was imported, or 0 if there was none."""
     lag = connectivity_pb2.ReplicationLag(
         last_sync_time=optional_timestamp(view.last_in_sync_ms),
         as_of_time=timestamp(now_ms),
@@ -309,11 +311,12 @@ def _to_lag_message(debt: SyncDebt, view: PeerView, now_ms: int) -> connectivity
             version_updates=debt.by_kind.get("version", 0),
         ),
     )
-    # The debt covers only this controller's events. Without a link, the peer may have unseen events of its own.
-    is_linked = view.phase is not SyncPhase.CLOSED
-    if not is_linked and view.last_in_sync_ms is not None:
+    if view.phase is not SyncPhase.CLOSED or import_ms > (view.last_in_sync_ms or 0):
+        set_duration(lag.behind, debt.behind_ms)
+    elif view.last_in_sync_ms is not None:
+        # The debt covers only this controller's events. Without a link, the peer may have unseen events of its own.
         set_duration(lag.behind, max(0, now_ms - view.last_in_sync_ms))
-    elif is_linked or debt.events:
+    elif debt.events:
         set_duration(lag.behind, debt.behind_ms)
     if debt.estimated_duration_ms is not None:
         set_duration(lag.estimated_duration, debt.estimated_duration_ms)
