@@ -6,7 +6,8 @@ A command shows the age once and warns about each site once, however many reques
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -20,6 +21,7 @@ from souverix.client.absences import (
     build_ancestor_requests,
     depends_on_route,
     describe_problem,
+    fetch_failed_ids,
     find_absences,
     select_on_schedule,
 )
@@ -42,6 +44,7 @@ class DataAgeReporter:
         self._warned_sites: set[str] = set()
         self._has_warned = False
         self._domains_by_root: dict[str, Sequence[domain_pb2.Domain]] = {}
+        self._failed_ids: set[str] = set()
         self._is_listing_domains = False
 
     def record_request(self, request: Any) -> None:
@@ -81,12 +84,25 @@ class DataAgeReporter:
     def find_controllers_on_schedule(self) -> set[str]:
         """Returns the controllers that are out of contact as planned. Empty if the domains cannot be listed."""
         domains = self._fetch_domains("")
-        on_schedule_ids = select_on_schedule(domains)
+        on_schedule_ids = select_on_schedule(domains, failed_ids=self._failed_ids)
         return {domain.authority.record.controller for domain in domains if domain.id in on_schedule_ids}
 
     def find_absences(self, root: str) -> Absences:
         """Returns the absences in a domain's subtree. They are empty if the domains cannot be listed."""
-        return find_absences(self._fetch_domains(root), root)
+        return find_absences(self._fetch_domains(root), root, failed_ids=self._failed_ids)
+
+    def fetch_failed_ids(self, domains: Sequence[domain_pb2.Domain]) -> set[str]:
+        """Calls `absences.fetch_failed_ids` without printing notes about its replies."""
+        with self._listing_domains():
+            return fetch_failed_ids(self._client, domains)
+
+    @contextmanager
+    def _listing_domains(self) -> Iterator[None]:
+        self._is_listing_domains = True
+        try:
+            yield
+        finally:
+            self._is_listing_domains = False
 
     def _explain(self, as_of_time: Timestamp | None, absences: Absences) -> None:
         reason = ""
@@ -119,7 +135,8 @@ class DataAgeReporter:
     def _find_unexpected_sites(self, names: str) -> Sequence[domain_pb2.Domain]:
         """Returns the sites among `Staleness.domains` that are not on schedule."""
         if names.endswith(" more"):  # An abbreviated list can stand for any domain that was queried.
-            return find_absences(self._fetch_domains(""), getattr(self._last_query, "domain", "")).unexpected
+            root = getattr(self._last_query, "domain", "")
+            return find_absences(self._fetch_domains(""), root, failed_ids=self._failed_ids).unexpected
         named_ids = names.split(", ") if names else []
         sites = [site for name in named_ids for site in self.find_absences(name).only(name).unexpected]
         site_ids = {site.id for site in sites}
@@ -142,13 +159,13 @@ class DataAgeReporter:
         The result is empty if the domains cannot be read, because the command itself has succeeded.
         """
         if root not in self._domains_by_root:
-            self._is_listing_domains = True
             try:
-                self._domains_by_root[root] = self._list_with_ancestors(root) if root else self._list_visible()
+                with self._listing_domains():
+                    domains = self._list_with_ancestors(root) if root else self._list_visible()
+                self._failed_ids.update(self.fetch_failed_ids(domains))
             except ClientError:
-                self._domains_by_root[root] = ()
-            finally:
-                self._is_listing_domains = False
+                domains = ()
+            self._domains_by_root[root] = domains
         return self._domains_by_root[root]
 
     def _list_with_ancestors(self, root: str) -> Sequence[domain_pb2.Domain]:

@@ -9,19 +9,24 @@ A site is *on schedule* while its sync mode explains its absence:
 
 The same rule applies in both directions, so a site that is on schedule sees its parent as on schedule too. The data of
 such a site is still only last known. Clients show its age, but warn only about the other sites.
+
+A `Domain` does not say which link on its route is down. A link that failed before a nearer link closed, or one that the
+caller cannot see, would thus pass for a planned absence. For such routes, clients ask for the controller's verdict.
 """
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from itertools import dropwhile
 from typing import NamedTuple
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from souverix.client.blocking import Client
 from souverix.client.client import AsyncClient
+from souverix.client.staleness import collect_staleness
 from souverix.v1 import authority_pb2, connectivity_pb2, controller_pb2, domain_pb2
 
 #: The default of `SyncStrategy.frequency`, and the number of such periods after which an unscheduled link is overdue.
@@ -30,6 +35,9 @@ OVERDUE_PERIODS = 2
 
 #: Maximum number of sites that a message names.
 MAX_NAMED_SITES = 3
+
+#: Maximum number of sites for which a client requests the controller's verdict. Each takes one request.
+MAX_VERIFIED_SITES = 20
 
 _CATCHING_UP_MODES = (connectivity_pb2.CONNECTIVITY_MODE_RETURNING, connectivity_pb2.CONNECTIVITY_MODE_REPLAYING)
 
@@ -51,12 +59,15 @@ def is_on_schedule(domain: domain_pb2.Domain, now_s: float | None = None) -> boo
     return domain.id in select_on_schedule([domain], now_s)
 
 
-def select_on_schedule(domains: Sequence[domain_pb2.Domain], now_s: float | None = None) -> set[str]:
+def select_on_schedule(
+    domains: Sequence[domain_pb2.Domain], now_s: float | None = None, failed_ids: Collection[str] = ()
+) -> set[str]:
     """Returns the IDs of the domains whose controllers are out of contact as planned.
 
     Args:
         domains: The domains in any view, parents first.
         now_s: The time that `domains` describe, in seconds since the epoch. Defaults to now.
+        failed_ids: The result of `fetch_failed_ids`.
     """
     now_s = time.time() if now_s is None else now_s
     by_id = {domain.id: domain for domain in domains}
@@ -66,7 +77,7 @@ def select_on_schedule(domains: Sequence[domain_pb2.Domain], now_s: float | None
 
     def judge(domain: domain_pb2.Domain, nearer_id: str, link: domain_pb2.Domain) -> None:
         """Judges a domain that is reached from the domain `nearer_id`, over the link from `link` to its parent."""
-        if domain.controller_revoked:
+        if domain.controller_revoked or domain.id in failed_ids:
             verdict = False
         elif _has_schedule(domain):
             verdict = not domain.air_gap.overdue
@@ -88,12 +99,59 @@ def select_on_schedule(domains: Sequence[domain_pb2.Domain], now_s: float | None
     return {domain_id for domain_id, verdict in verdicts.items() if verdict}
 
 
-def find_absences(domains: Sequence[domain_pb2.Domain], root: str = "", now_s: float | None = None) -> Absences:
+def list_unverified(domains: Sequence[domain_pb2.Domain]) -> list[domain_pb2.Domain]:
+    """Returns the sites that seem to be on schedule, but whose route may have a failed link that `domains` do not show.
+
+    The result has at most `MAX_VERIFIED_SITES` sites: those with a hidden parent, then those that are absent longest.
+    """
+    on_schedule_ids, ids = select_on_schedule(domains), {domain.id for domain in domains}
+    reachable = [domain for domain in domains if not _is_unreachable(domain)]
+    reachable_ids, upstream_ids = {domain.id for domain in reachable}, {domain.parent for domain in reachable}
+    sites = [
+        domain
+        for domain in domains
+        if domain.id in on_schedule_ids and domain.authority.record.controller and not _has_schedule(domain)
+        # Only one link can be down on the route to a neighbour of a reachable domain.
+        if domain.parent not in reachable_ids and domain.id not in upstream_ids
+    ]
+    sites.sort(key=lambda site: (site.parent in ids, site.unreachable_since_time.seconds))
+    return sites[:MAX_VERIFIED_SITES]
+
+
+def fetch_failed_ids(client: Client, domains: Sequence[domain_pb2.Domain]) -> set[str]:
+    """Returns the sites among `list_unverified` that the controller does not consider to be on schedule now.
+
+    Raises:
+        ApiError: If a site cannot be read.
+    """
+    failed_ids = set()
+    for site in list_unverified(domains):
+        with collect_staleness() as stale_replies:
+            client.call(domain_pb2.GetDomainRequest(name=site.name))
+        if not all(staleness.is_on_schedule for staleness in stale_replies):
+            failed_ids.add(site.id)
+    return failed_ids
+
+
+async def fetch_failed_ids_async(client: AsyncClient, domains: Sequence[domain_pb2.Domain]) -> set[str]:
+    """Like `fetch_failed_ids`, for an asynchronous client."""
+    failed_ids = set()
+    for site in list_unverified(domains):
+        with collect_staleness() as stale_replies:
+            await client.call(domain_pb2.GetDomainRequest(name=site.name))
+        if not all(staleness.is_on_schedule for staleness in stale_replies):
+            failed_ids.add(site.id)
+    return failed_ids
+
+
+def find_absences(
+    domains: Sequence[domain_pb2.Domain], root: str = "", now_s: float | None = None, failed_ids: Collection[str] = ()
+) -> Absences:
     """Sorts the unreachable domains in the subtree of `root`, or all of them, by whether they are on schedule.
 
-    A domain is omitted if its parent already explains its absence. `domains` must list parents before children.
+    A domain is omitted if its parent already explains its absence. The other arguments are as in `select_on_schedule`.
     """
-    on_schedule_ids = select_on_schedule(domains, now_s)
+    on_schedule_ids = select_on_schedule(domains, now_s, failed_ids)
     on_schedule: list[domain_pb2.Domain] = []
     unexpected: list[domain_pb2.Domain] = []
     verdicts: dict[str, bool] = {}
@@ -119,7 +177,9 @@ async def fetch_absences(client: AsyncClient, root: str = "", as_of_time: Timest
         site = await client.call(controller_pb2.GetSiteRequest())
         requests = build_ancestor_requests(domains[0], site, as_of_time)
         domains[:0] = [(await client.call(request)).domain for request in requests]
-    return find_absences(domains, root, as_of_time.seconds if as_of_time else None)
+    if as_of_time:
+        return find_absences(domains, root, as_of_time.seconds)
+    return find_absences(domains, root, failed_ids=await fetch_failed_ids_async(client, domains))
 
 
 def depends_on_route(domain: domain_pb2.Domain) -> bool:

@@ -215,7 +215,10 @@ def test_a_nested_site_is_judged_by_the_link_that_is_down(fleet: Fleet) -> None:
     assert "ship has been disconnected" in root.ctl("get overview ship").out
     assert "ship is out of sync" in console_page(fleet, "/domains/ship/attention").text
     assert "waiting for the next sync" not in root.ctl("get nodes", user="bob").err
-    assert console_page(fleet, "/domains/ship/attention", user="bob").is_success
+    for path in ("/domains/ship/attention", "/domains/ship"):
+        page = strip_tags(console_page(fleet, path, user="bob").text)
+        assert re.search("ship (is out of sync|has been disconnected)", page)
+        assert "on schedule" not in page.lower()
 
     fleet.heal(region)
     fleet.advance(seconds=RECONNECT_TIME_S)
@@ -228,6 +231,24 @@ def test_a_nested_site_is_judged_by_the_link_that_is_down(fleet: Fleet) -> None:
     assert "disconnected" not in root.ctl("get overview ship").out
     assert "has been disconnected" not in console_page(fleet, "/domains/ship").text
     assert "waiting for the next sync with ship" in root.ctl("get nodes --domain ship").err
+
+
+def test_a_failed_link_is_not_excused_when_a_nearer_link_closes_as_planned(fleet: Fleet) -> None:
+    root, ship = fleet.root, fleet.add_controller("ship", level="regional")
+    deck, _ = fleet.add_controller("deck", ship), fleet.add_controller("bridge", ship)
+    root.ctl("set authority ship --sync opportunistic --sync-frequency 2h")
+    fleet.advance(seconds=20)
+    fleet.partition(deck)
+    fleet.advance(seconds=70)
+    fleet.partition(ship)
+    fleet.advance(seconds=70)
+
+    status = root.ctl("federation status").out
+    for text in (status, root.ctl("get overview").out, strip_tags(console_page(fleet, "/").text)):
+        assert re.findall(r"(\w+) has been disconnected", text) == ["deck"]
+    assert status.count("unreachable for") == 1
+    assert re.findall(r"(\w+) is out of sync", root.ctl("get nodes").err) == ["deck"]
+    assert "deck is out of sync" in console_page(fleet, "/domains/global/attention").text
 
 
 def test_explaining_the_age_of_one_zone_reads_no_other_zones(fleet: Fleet) -> None:

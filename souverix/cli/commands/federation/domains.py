@@ -308,7 +308,8 @@ def print_headline(session: Session, domains: Sequence[domain_pb2.Domain], as_of
     site = session.connection.call(controller_pb2.GetSiteRequest())
     requests = build_ancestor_requests(domains[0], site, as_of_time)
     ancestors = [session.connection.call(request).domain for request in requests]
-    headline = build_headline(domains, site, as_of_time, ancestors)
+    failed_ids = () if as_of_time else session.data_age.fetch_failed_ids([*ancestors, *domains])
+    headline = build_headline(domains, site, as_of_time, ancestors, failed_ids)
     for line in textwrap.wrap(format_sentences(*headline.status), width=80, break_on_hyphens=False):
         output.line(styled(line, "bold"))
     for warning in headline.warnings.values():

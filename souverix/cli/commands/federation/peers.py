@@ -204,10 +204,12 @@ def _format_domain_label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | 
     return Text("\n  ").join([*lines, _format_peer(peer, on_schedule=on_schedule)] if peer is not None else lines)
 
 
-def build_domain_trees(domains: Sequence[domain_pb2.Domain], peers: Iterable[controller_pb2.Peer] = ()) -> list[Tree]:
+def build_domain_trees(
+    session: Session, domains: Sequence[domain_pb2.Domain], peers: Iterable[controller_pb2.Peer] = ()
+) -> list[Tree]:
     """Arranges domains into trees. Returns more than one tree if some parents are not visible to the caller."""
     peers_by_domain = {peer.domain: peer for peer in peers}
-    on_schedule_ids = select_on_schedule(domains)
+    on_schedule_ids = select_on_schedule(domains, failed_ids=session.data_age.fetch_failed_ids(domains))
     trees: list[Tree] = []
     branches: dict[str, Tree] = {}
     for domain in domains:  # Parents come before their children.
@@ -312,7 +314,7 @@ def status(session: Session, domain: str) -> None:
         session.output.line(f"payload {payload.digest} is missing: {payload.reason}")
     session.output.line()
     print_headline(session, topology.domains)
-    for tree in build_domain_trees(topology.domains, peers.peers):
+    for tree in build_domain_trees(session, topology.domains, peers.peers):
         session.output.show(tree)
 
 
@@ -341,7 +343,7 @@ def topology(session: Session, domain: str) -> None:
     reply = fetch_domains(session, domain)
 
     def show() -> None:
-        for tree in build_domain_trees(reply.domains):
+        for tree in build_domain_trees(session, reply.domains):
             session.output.show(tree)
 
     present(session, reply, show)

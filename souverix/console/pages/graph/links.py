@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from souverix.client.absences import is_on_schedule
 from souverix.console.display import EnumTable
 from souverix.v1 import graph_pb2
 
@@ -58,9 +57,7 @@ def describe_sync(entry: graph_pb2.OutlineEntry) -> SyncStatus | None:
     if domain.air_gap.domain == domain.id:
         is_overdue = domain.air_gap.overdue
         return SyncStatus("down", "overdue") if is_overdue else SyncStatus("idle", "air-gapped")
-    # A closed link's lag gives the time that the entry describes, also in a point-in-time view.
-    is_planned = is_on_schedule(domain, now_s=domain.unreachable_since_time.seconds + link.lag.seconds)
-    if (health == "healthy" or is_planned) and link.direction == graph_pb2.SYNC_DIRECTION_NONE:
+    if health == "healthy" and link.direction == graph_pb2.SYNC_DIRECTION_NONE:
         return SyncStatus("idle", "between syncs")
     return SyncStatus(health, _SYNC_LABELS.get(health, health))
 
