@@ -12,8 +12,15 @@ from souverix.v1 import advice_pb2, plan_pb2, rollout_pb2, supply_chain_pb2
 #: The `RolloutWaveCounts` fields that count nodes which are neither up to date nor making progress.
 _NOT_UPDATED = ("failed", "stuck", "silent", "deferred", "unapplied", "overridden", "blocked")
 
-#: The `RolloutWaveCounts` fields that count nodes which have failed, or which waiting will not update.
-_PROBLEMS = ("failed", "stuck", "silent", "unapplied", "blocked")
+#: The `RolloutWaveCounts` fields that count nodes which have failed, or which waiting will not update. Each
+#: description follows "2 nodes have".
+_PROBLEMS = {
+    "failed": "failed",
+    "stuck": "stayed unhealthy after the update",
+    "silent": "reported no result in time",
+    "unapplied": "not applied the change",
+    "blocked": "been blocked by a safety check",
+}
 
 _RESTART_PHRASES = {
     plan_pb2.RESTART_ACTION_RESTART: "restarts",
@@ -122,6 +129,25 @@ def describe_not_updated(waves: Sequence[rollout_pb2.RolloutWaveCounts]) -> str:
     return ", ".join(f"{number} {label}" for label, number in counts.items() if number)
 
 
+def list_problems(rollout: rollout_pb2.Rollout, report: rollout_pb2.ExplainRolloutResponse) -> list[str]:
+    """Describes the nodes and air-gapped sites that make the advice to wait a warning. Empty for other advice.
+
+    The controller's reasons say what the rollout is waiting for, which can be something else.
+    """
+    if report.advice not in (advice_pb2.ADVICE_WAIT, advice_pb2.ADVICE_UNKNOWN) or is_rollout_stopped(rollout):
+        return []
+    problems = []
+    # The rollout's own counts omit air-gapped sites, and the rows can be empty.
+    sources = rollout.waves, [counts for row in report.progress for counts in row.waves]
+    for field, description in _PROBLEMS.items():
+        if count := max(sum(getattr(counts, field) for counts in waves) for waves in sources):
+            problems.append(f"{format_count(count, 'node')} {'has' if count == 1 else 'have'} {description}")
+    if stopped_sites := [site.domain for site in report.sites if is_rollout_stopped(site)]:
+        others = f" and {format_count(len(stopped_sites) - 1, 'more site')}" if stopped_sites[1:] else ""
+        problems.append(f"the rollout was stopped in air-gapped {stopped_sites[0]}{others}")
+    return problems
+
+
 def describe_normal_progress(rollout: rollout_pb2.Rollout, report: rollout_pb2.ExplainRolloutResponse) -> str:
     """Returns a headline such as "Updating wave 1 of 3" if the only advice is to let a healthy rollout continue.
 
@@ -130,12 +156,7 @@ def describe_normal_progress(rollout: rollout_pb2.Rollout, report: rollout_pb2.E
     """
     if report.advice not in (advice_pb2.ADVICE_WAIT, advice_pb2.ADVICE_UNKNOWN):
         return ""
-    all_waves = [*rollout.waves, *(counts for row in report.progress for counts in row.waves)]
-    if (
-        any(getattr(counts, field) for counts in all_waves for field in _PROBLEMS)
-        or any(domain.unreachable for domain in report.domains)
-        or any(map(is_rollout_stopped, report.sites))
-    ):
+    if list_problems(rollout, report) or any(domain.unreachable for domain in report.domains):
         return ""
     is_updating = any(counts.ready or counts.draining or counts.updating or counts.soaking for counts in rollout.waves)
     if rollout.state == rollout_pb2.ROLLOUT_STATE_TAIL:

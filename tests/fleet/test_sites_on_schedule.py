@@ -94,7 +94,8 @@ def test_only_overdue_and_disconnected_sites_cause_warnings(fleet: Fleet) -> Non
         assert "notice warn" not in console_page(fleet, path).text
     assert "Updating wave 1 of 2" in console_page(fleet, ROLLOUT_PAGE).text
     status = root.ctl("rollout status global/sip")
-    assert "\nUpdating wave 1 of 2 " in status.out
+    assert "\nUpdating wave 1 of 2" in status.out
+    assert status.out.count(status.out.partition("RUNNING  ")[2].partition("\n")[0]) == 1
     assert "note:" not in status.err
     assert "as of 1m ago (waiting for the next sync with global)\n" in ship.ctl("get policies --domain global").err
     assert "May be stale" not in console_page(fleet, "/", at=ship).text

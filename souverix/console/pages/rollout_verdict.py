@@ -5,7 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from souverix.client.rollouts import count_updated_nodes, count_wave_nodes, describe_normal_progress, is_job
+from souverix.client.rollouts import (
+    count_updated_nodes,
+    count_wave_nodes,
+    describe_normal_progress,
+    is_job,
+    list_problems,
+)
 from souverix.console.display import enum_label
 from souverix.v1.rollout_pb2 import ExplainRolloutResponse, Rollout, RolloutProgress, RolloutWaveCounts
 
@@ -76,7 +82,8 @@ def build_verdict(rollout: Rollout, report: ExplainRolloutResponse) -> Verdict:
         return Verdict(*_summarize_share(rollout.share_domain, report.progress), reasons)
     if progress := describe_normal_progress(rollout, report):
         return Verdict(progress, "", reasons)
-    return Verdict(*_ADVICE.get(advice, _UNKNOWN), reasons)
+    problems = ", and ".join(list_problems(rollout, report))
+    return Verdict(*_ADVICE.get(advice, _UNKNOWN), [problems, *reasons] if problems else reasons)
 
 
 def _summarize_share(domain: str, rows: Sequence[RolloutProgress]) -> tuple[str, str]:

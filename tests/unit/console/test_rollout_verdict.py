@@ -58,6 +58,16 @@ def test_only_a_problem_turns_progress_into_a_warning(
     assert (verdict.headline, verdict.tone) == (headline, "warn" if headline.startswith("Not safe") else "")
 
 
+def test_the_first_reason_is_the_cause_of_the_warning() -> None:
+    rollout = Rollout(state="ROLLOUT_STATE_TAIL", strategy={}, waves=[{"unapplied": 2}])
+    waiting = "no final result yet from air-gapped island"
+    report = ExplainRolloutResponse(advice="ADVICE_WAIT", reasons=[waiting], progress=[{"waves": [{"unapplied": 2}]}])
+
+    verdict = build_verdict(rollout, report)
+
+    assert verdict == ("Not safe to advance yet", "warn", ["2 nodes have not applied the change", waiting])
+
+
 def test_the_awaited_wave_of_an_unreachable_domain_follows_from_its_counts() -> None:
     rollout = Rollout(state="ROLLOUT_STATE_RUNNING", released_waves=2, strategy={"waves": [{}]})
     row = RolloutProgress(status="unreachable", waves=[{"succeeded": 1}, {"deferred": 1}])

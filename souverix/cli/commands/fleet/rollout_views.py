@@ -18,6 +18,7 @@ from souverix.client.rollouts import (
     get_active_exceptions,
     is_job,
     list_other_stops,
+    list_problems,
 )
 from souverix.formatting import format_count
 from souverix.v1 import rollout_pb2
@@ -129,7 +130,10 @@ def show_rollout_details(
     output = session.output
     if report.advice:
         output.line()
-        output.line(describe_normal_progress(rollout, report) or enum_cell(report, "advice"), "; ".join(report.reasons))
+        # `show_rollout` has printed the rollout's own reason.
+        reasons = [*list_problems(rollout, report), *(reason for reason in report.reasons if reason != rollout.reason)]
+        headline = describe_normal_progress(rollout, report) or enum_cell(report, "advice")
+        output.line(headline, *filter(None, ["; ".join(reasons)]))
     if len(report.domains) > 1:
         output.line()
         _show_domains(session, report.domains, limit)
