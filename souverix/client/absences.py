@@ -197,6 +197,11 @@ def build_ancestor_requests(
     return [domain_pb2.GetDomainRequest(name=f"domains/{ancestor}", as_of_time=as_of_time) for ancestor in visible_ids]
 
 
+def is_upstream(domain: domain_pb2.Domain, site: controller_pb2.GetSiteResponse | None) -> bool:
+    """Returns whether a domain is known to be outside the subtree of the serving controller."""
+    return site is not None and bool(site.domain) and site.domain not in domain.path
+
+
 def describe_problem(domain: domain_pb2.Domain) -> str:
     """Says why a domain is among `Absences.unexpected`, such as "zone-1 is out of sync"."""
     if domain.controller_revoked:

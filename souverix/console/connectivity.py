@@ -9,7 +9,7 @@ from itertools import pairwise
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.client import AsyncClient
-from souverix.client.absences import Absences, fetch_absences
+from souverix.client.absences import Absences, fetch_absences, is_upstream
 from souverix.console.forms.action import get_denial_reason
 from souverix.v1 import connectivity_pb2, controller_pb2, domain_pb2
 
@@ -37,11 +37,6 @@ def get_age_s(time: Timestamp, as_of_time: Timestamp | None) -> int:
     """Returns a timestamp's age at `as_of_time`, or now."""
     now_s = as_of_time.seconds if as_of_time else int(datetime.now(UTC).timestamp())
     return max(0, now_s - time.seconds)
-
-
-def is_upstream(domain: domain_pb2.Domain, site: controller_pb2.GetSiteResponse | None) -> bool:
-    """Returns whether a domain is known to be outside the subtree of the serving controller."""
-    return site is not None and bool(site.domain) and site.domain not in domain.path
 
 
 def get_domain_mode(domain: domain_pb2.Domain, site: controller_pb2.GetSiteResponse | None = None) -> int:

@@ -105,6 +105,10 @@ def test_only_overdue_and_disconnected_sites_cause_warnings(fleet: Fleet) -> Non
     assert_cli_warns_about(root, "zone")
     assert_console_warns_about(fleet, "zone")
     assert "note:" not in root.ctl("get nodes --domain island").err
+    overview = root.ctl("get overview --limit 1").out
+    assert "zone has been disconnected" in overview
+    assert " LIVE 1, was LIVE 4 " in overview
+    assert re.search(r"\nglobal +UNKNOWN ", zone.ctl("get overview").out)
     assert "Not safe to advance yet" in console_page(fleet, ROLLOUT_PAGE).text
     assert find_sites(root.ctl("rollout status global/sip").err) == {"zone"}
 

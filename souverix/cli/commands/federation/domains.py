@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import textwrap
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -310,7 +311,8 @@ def print_headline(session: Session, domains: Sequence[domain_pb2.Domain], as_of
     ancestors = [session.connection.call(request).domain for request in requests]
     failed_ids = () if as_of_time else session.data_age.fetch_failed_ids([*ancestors, *domains])
     headline = build_headline(domains, site, as_of_time, ancestors, failed_ids)
-    for line in textwrap.wrap(format_sentences(*headline.status), width=80, break_on_hyphens=False):
+    width = shutil.get_terminal_size().columns if output.stdout.is_terminal else 80
+    for line in textwrap.wrap(format_sentences(*headline.status), width=width, break_on_hyphens=False):
         output.line(styled(line, "bold"))
     for warning in headline.warnings.values():
         output.line(styled(format_sentences(warning), "yellow"))

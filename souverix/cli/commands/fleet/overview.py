@@ -5,10 +5,11 @@ The controller computes the counts for each domain.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import click
+from google.protobuf.timestamp_pb2 import Timestamp
 from rich.text import Text
 
 from souverix.cli import listing, options, verbs
@@ -20,14 +21,18 @@ from souverix.cli.results import (
     Columns,
     age,
     build_status_cell,
+    enum_cell,
     format_due_time,
+    last_known_cell,
     present_rows,
     print_data_age,
     show_table,
 )
 from souverix.cli.session import Session
+from souverix.client.absences import is_upstream
+from souverix.client.headline import lists_all_unreachable
 from souverix.formatting import enum_field_name
-from souverix.v1 import domain_pb2
+from souverix.v1 import controller_pb2, domain_pb2
 
 #: The number of most common versions to show per domain.
 MAX_VERSIONS_SHOWN = 3
@@ -36,13 +41,28 @@ MAX_VERSIONS_SHOWN = 3
 def _format_counts(counts: Iterable[Any], field: str) -> Text:
     """Formats node counts as a coloured cell, such as "LIVE 48, DELAYED 2".
 
-    Nodes that have never reported, or whose controller is unreachable, are counted as UNKNOWN.
+    Nodes without a value are counted as UNKNOWN.
     """
     parts = [
         Text(" ").join([build_status_cell(enum_field_name(count, field) or "UNKNOWN"), Text(str(count.node_count))])
         for count in counts
     ]
     return Text(", ").join(parts) if parts else styled("")
+
+
+def _format_connectivity(domain: domain_pb2.Domain) -> Text:
+    """Formats node counts by mode. Nodes behind an unreachable controller have their last known mode: "was LIVE 6"."""
+    summary = domain.summary
+    parts = [_format_counts([count], "mode") for count in summary.modes if count.mode]
+    unknown_count = sum(count.node_count for count in summary.modes if not count.mode)
+    for count in summary.last_known_modes:
+        if count.mode:
+            mode = enum_cell(count, "mode")
+            parts.append(last_known_cell(mode, f"was {mode.plain} {count.node_count}"))
+            unknown_count -= count.node_count
+    if unknown_count > 0:
+        parts.append(styled(f"UNKNOWN {unknown_count}"))
+    return Text(", ").join(parts)
 
 
 def _format_health(domain: domain_pb2.Domain) -> Text:
@@ -70,11 +90,35 @@ COLUMNS: Columns = {
     "AS OF": "as_of_time",
     Minor("NEXT SYNC"): lambda domain: format_due_time(domain, "next_sync_time"),
     # Wide columns come last, so that the numeric columns still fit on a narrow terminal.
-    "CONNECTIVITY": lambda domain: _format_counts(domain.summary.modes, "mode"),
+    "CONNECTIVITY": _format_connectivity,
     Minor("PHASES"): lambda domain: _format_counts(domain.summary.phases, "phase"),
     Minor("HEALTH"): _format_health,
     Minor("VERSIONS"): _format_versions,
 }
+
+
+def _build_columns(session: Session) -> Columns:
+    """Returns `COLUMNS` for the serving controller, which cannot know the state of the other side of a partition."""
+    if not session.output.is_table:
+        return COLUMNS
+    site = session.connection.call(controller_pb2.GetSiteRequest())
+
+    def format_controller(domain: domain_pb2.Domain) -> Text:
+        is_unknown = domain.HasField("unreachable_since_time") and is_upstream(domain, site)
+        return styled("UNKNOWN") if is_unknown else enum_cell(domain, "controller_mode")
+
+    return {**COLUMNS, "CONTROLLER": format_controller}
+
+
+def _add_omitted_domains(
+    session: Session, rows: Sequence[domain_pb2.Domain], domain: str, as_of_time: Timestamp | None
+) -> Sequence[domain_pb2.Domain]:
+    """Appends the subdomains that `--limit` has omitted, if the headline needs them to name an unreachable site."""
+    if not session.output.is_table or session.output.rows_only or lists_all_unreachable(rows):
+        return rows
+    request = domain_pb2.ListDomainsRequest(domain=domain, include_subtree=True, as_of_time=as_of_time)
+    ids, others = {row.id for row in rows}, session.connection.fetch_all(request).domains
+    return [*rows, *(other for other in others if other.id not in ids and not ids.isdisjoint(other.path))]
 
 
 @verbs.get.command("overview", short_help="Show a fleet summary for each domain.")
@@ -91,9 +135,9 @@ def get_overview(session: Session, target: str, domain: str | None, watch: bool,
     members. Unless you filter the nodes, a headline sums up the table.
 
     CONTROLLER is the state of the link from this controller to the domain's controller. Nodes behind an unreachable
-    controller are UNKNOWN. A controller that syncs periodically and is on schedule is EDGE_CACHED, and its nodes are
-    UNKNOWN between syncs. Failures, versions and drift come from the last known reports. A node is counted as OK only
-    while it is connected.
+    controller have their last known mode, such as "was LIVE". A controller that syncs periodically and is on schedule
+    is EDGE_CACHED. Failures, versions and drift come from the last known reports. A node is counted as OK only while it
+    is connected.
 
     \b
     souverixctl get overview region-a
@@ -105,11 +149,12 @@ def get_overview(session: Session, target: str, domain: str | None, watch: bool,
         options.reject_as_of(selection)
         _watch_overview(session, domain, selection["node_filter"])
         return
+    columns, as_of_time = _build_columns(session), selection["as_of_time"]
     reply = fetch_domains(session, domain, limit, **selection)
     rows = [*map(with_cluster_members, reply.domains)]
     if not selection["node_filter"]:
-        print_headline(session, rows, selection["as_of_time"])
-    present_rows(session, reply, COLUMNS, rows, "no domains")
+        print_headline(session, _add_omitted_domains(session, rows, domain, as_of_time), as_of_time)
+    present_rows(session, reply, columns, rows, "no domains")
     print_data_age(session, reply)
 
 
@@ -118,8 +163,9 @@ def _watch_overview(session: Session, domain: str, node_filter: str | None) -> N
     request = domain_pb2.WatchDomainsRequest(
         domain=domain, include_subtree=True, view=domain_pb2.DOMAIN_VIEW_SUMMARY, node_filter=node_filter
     )
+    columns = _build_columns(session)
     if session.output.rows_only:
-        listing.print_changes(session, map(_include_cluster_members, session.connection.watch(request)), COLUMNS)
+        listing.print_changes(session, map(_include_cluster_members, session.connection.watch(request)), columns)
         return
     domains: dict[str, domain_pb2.Domain] = {}
     has_changed = True
@@ -135,7 +181,7 @@ def _watch_overview(session: Session, domain: str, node_filter: str | None) -> N
             parents_first = sorted(domains.values(), key=lambda domain: list(domain.path))
             if not node_filter:
                 print_headline(session, parents_first)
-            show_table(session, COLUMNS, parents_first, "no domains")
+            show_table(session, columns, parents_first, "no domains")
             session.output.line()
             has_changed = False
 
