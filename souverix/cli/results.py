@@ -57,7 +57,7 @@ def last_known_cell(status: Text, text: str) -> Text:
     return styled(text, f"dim {status.style}".strip())
 
 
-def compared_status_cell(node: Node, status: Text) -> Cell:
+def compared_status_cell(node: Node, status: Text, *, with_age: bool = True) -> Cell:
     """Returns a cell with a node's drift or compliance: `status` if it is current, or like "IN_SPEC (report 5m old)".
 
     The last report is compared with the current desired state, so the node may never have had this status.
@@ -68,14 +68,16 @@ def compared_status_cell(node: Node, status: Text) -> Cell:
         return last_known_cell(status, f"{status.plain} (gauges {age(node.drift, 'gauge_time')} old)")
     if not node.HasField("last_known_time"):
         return status
-    return last_known_cell(status, f"{status.plain} (report {age(node, 'last_known_time')} old)")
+    source = f"report {age(node, 'last_known_time')} old" if with_age else "last report"
+    return last_known_cell(status, f"{status.plain} ({source})")
 
 
-def reported_status_cell(node: Node, status: Text) -> Cell:
+def reported_status_cell(node: Node, status: Text, *, with_age: bool = True) -> Cell:
     """Returns a cell with a status from a node's report: `status` if it is current, or else like "was OK 5m ago"."""
     if status.plain in (EMPTY_CELL, "UNKNOWN") or not node.HasField("last_known_time"):
         return status
-    return last_known_cell(status, f"was {status.plain} {age(node, 'last_known_time')} ago")
+    suffix = f" {age(node, 'last_known_time')} ago" if with_age else ""
+    return last_known_cell(status, f"was {status.plain}{suffix}")
 
 
 def flags_cell(resource: Any) -> Cell:

@@ -108,6 +108,10 @@ def test_last_known_values_are_labelled_and_not_counted_as_live(fleet: Fleet, is
     page = page_text(fleet, "/domains/island")
     assert "Air-gapped. Last bundle written 1m ago: 1 of 2 nodes healthy. No changes waiting." in page
     assert "healthy at last sync 1" in page
+    assert "Sync debt" not in page
+    assert page.partition("Connectivity and health")[0].count("1m ago") == 1
+    for text in (root.ctl("get nodes --domain island").out, page_text(fleet, "/domains/island/nodes")):
+        assert len(re.findall(r"\b1m\b", text)) == 2  # Once for each node.
     for path in ("", "domains/island", "?selected=domains/island", "nodes/pump-1"):
         assert 'class="alert"' not in console_page(fleet, f"/{path}").text
         assert "air-gapped" in page_text(fleet, f"/{path}").lower()

@@ -46,11 +46,16 @@ def read_message(node: node_pb2.Node) -> Status:
     )
 
 
-def read_cells(*cells: str) -> Status:
-    """Parses a health cell and a drift cell, such as "OK" or "in spec (report 2m old)"."""
+def read_cells(*cells: str, mode_cell: str = "") -> Status:
+    """Parses a health cell and a drift cell, such as "OK" or "in spec (report 2m old)".
+
+    A last known value without an age has the age in `mode_cell`.
+    """
+    row_age = "".join(re.findall(r"(\d+m)(?:</time>)? ago", mode_cell))
     states, ages = [], set()
     for cell in cells:
         text = " ".join(re.sub(r"<[^>]*>|\(\d+\)", "", cell).split())
+        text = re.sub(r"^was \w+$", rf"\g<0> {row_age} ago", text).replace("last report", f"report {row_age} old")
         last_known = re.fullmatch(r"(?:was )?(.+?) (?:\(report )?(\d+m) (?:ago|old\))", text)
         state, age = last_known.groups() if last_known else (text or "unknown", "")
         states.append(state.upper().replace(" ", "_"))
@@ -89,10 +94,10 @@ class ObservedZone:
         exported = self.exporter.read_state(Topic.NODES)[f"nodes/{node}"]
         yield "export", read_message(node_pb2.Node.FromString(exported))
         row = self._read_row(f"get node {node}")
-        yield "get nodes", read_cells(row["HEALTH"], row["DRIFT"])
+        yield "get nodes", read_cells(row["HEALTH"], row["DRIFT"], mode_cell=row["MODE"])
         page = console_page(self.fleet, f"/domains/{domain}/nodes").text
         cells = re.findall(r"<td>(.*?)</td>", page.partition(f'"/nodes/{node}"')[2], re.DOTALL)
-        yield "console list", read_cells(*cells[1:3])
+        yield "console list", read_cells(*cells[1:3], mode_cell=cells[0])
         page = console_page(self.fleet, f"/nodes/{node}").text
         cells = re.findall(r'<p class="answer">(.*?)</p>', page, re.DOTALL)
         yield "console page", read_cells(*cells[:2])

@@ -72,7 +72,7 @@ def test_a_partition_lowers_the_score_and_marks_values_as_unknown(fleet: Fleet, 
     fleet.advance(seconds=15)
     assert_trust(root, 0.75, "NOT_CURRENT")
     assert {"return_eta", "next_sync_time"} < set(root.node("edge-1").connectivity.unknown)
-    assert re.fullmatch(r"\? was OK \d+s ago", " ".join(table_row(root, "SEEN", "HEALTH")))
+    assert re.fullmatch(r"was LIVE \d+s ago was OK", " ".join(table_row(root, "MODE", "HEALTH")))
 
     fleet.heal(zone)
     fleet.advance(seconds=RECONNECT_TIME_S)

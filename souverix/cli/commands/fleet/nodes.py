@@ -95,9 +95,20 @@ def format_drift(node: node_pb2.Node) -> Cell:
     return compared_status_cell(node, enum_cell(node.drift, "state"))
 
 
+def _is_dated_by_mode(node: node_pb2.Node, field: str) -> bool:
+    """Returns whether a row's MODE column already shows the age of one of the node's timestamps."""
+    since = node.connectivity.unreachable_since_time
+    return bool(since.seconds) and getattr(node, field).seconds == since.seconds
+
+
+def _format_health_column(node: node_pb2.Node) -> Cell:
+    health = enum_cell(node.actual_state.runtime, "health")
+    return reported_status_cell(node, health, with_age=not _is_dated_by_mode(node, "last_known_time"))
+
+
 def _format_drift_with_score(node: node_pb2.Node) -> Cell:
-    score = f" ({node.drift.score:g})" if node.drift.score else ""
-    return compared_status_cell(node, enum_cell(node.drift, "state").append(score))
+    drift = enum_cell(node.drift, "state").append(f" ({node.drift.score:g})" if node.drift.score else "")
+    return compared_status_cell(node, drift, with_age=not _is_dated_by_mode(node, "last_known_time"))
 
 
 def _format_desired_versions(node: node_pb2.Node) -> str:
@@ -121,11 +132,11 @@ NODES = Resource(
         Minor("DESIRED"): _format_desired_versions,
         "ACTUAL": lambda node: format_versions(reported_versions(node.actual_state)),
         Minor("DRIFT"): _format_drift_with_score,
-        Minor("HEALTH"): format_health,
-        Minor("SEEN"): format_last_seen,
+        Minor("HEALTH"): _format_health_column,
+        Minor("SEEN"): lambda node: "" if node.connectivity.HasField("last_known") else format_last_seen(node),
         "NEXT CONTACT": lambda node: format_due_time(node.connectivity, "return_eta"),
         Minor("KIND"): "spec.kind",
-        Minor("AS OF"): "as_of_time",
+        Minor("AS OF"): lambda node: "" if _is_dated_by_mode(node, "as_of_time") else age(node, "as_of_time"),
         "FLAGS": flags_cell,
         **reported_columns(),
         Wide("GAUGE AGE"): "gauge_time",
