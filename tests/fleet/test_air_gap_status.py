@@ -118,7 +118,9 @@ def test_last_known_values_are_labelled_and_not_counted_as_live(fleet: Fleet, is
     assert "No unplanned outages" in page_text(fleet, "/domains/global/outages")
     outages_page = page_text(fleet, "/domains/island/outages")
     assert "This is not an outage" in outages_page
-    assert "outage is ongoing" not in outages_page
+    assert "Incomplete" not in outages_page
+    assert "appear after the next sync" in outages_page
+    assert " behind, " not in root.ctl("federation status").out + island.ctl("federation status").out
     assert "air-gapped, as of 1m ago" in page_text(fleet, "/domains/global")
     assert "On schedule: island (data from 1m ago)" in page_text(fleet, "/domains/global/policies")
 

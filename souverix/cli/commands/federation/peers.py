@@ -40,7 +40,14 @@ from souverix.cli.session import Session, Verbs
 from souverix.client import StatusCode
 from souverix.client.absences import select_on_schedule
 from souverix.client.errors import ApiError, WaitedTooLong
-from souverix.formatting import enum_field_name, format_availability, format_count, format_duration, format_size
+from souverix.formatting import (
+    enum_field_name,
+    format_availability,
+    format_count,
+    format_duration,
+    format_size,
+    format_whole_duration,
+)
 from souverix.settings.options import option
 from souverix.v1 import connectivity_pb2, controller_pb2, domain_pb2, replica_pb2
 
@@ -128,6 +135,11 @@ group = Verbs(
 _NO_LAG = "nothing to send"
 
 
+def _format_delay(seconds: float) -> str:
+    """Formats a duration without fractions of seconds or minutes: "250ms", "14s", "3m", "3.75h"."""
+    return format_whole_duration(seconds) if 1 <= seconds < 3600 else format_duration(seconds)
+
+
 def format_lag(lag: connectivity_pb2.ReplicationLag) -> str:
     """Formats the replication lag, with the backlog by kind: "3.75h behind, 120 events (113 messages, 7 config)"."""
     behind_s, event_count = duration_seconds(lag.behind), count_backlog(lag)
@@ -137,10 +149,10 @@ def format_lag(lag: connectivity_pb2.ReplicationLag) -> str:
         format_count(count, "message") if field.name == "messages" else f"{count} {field.name.removesuffix('_updates')}"
         for field, count in lag.backlog.ListFields()
     )
-    text = f"{format_duration(behind_s)} behind, {format_count(event_count, 'event')}"
+    text = f"{_format_delay(behind_s)} behind, {format_count(event_count, 'event')}"
     text += f" ({backlog_breakdown})" if event_count > lag.backlog.messages else ""
     if lag.HasField("estimated_duration"):
-        text += f", about {format_duration(duration_seconds(lag.estimated_duration))} to catch up"
+        text += f", about {_format_delay(duration_seconds(lag.estimated_duration))} to catch up"
     return text
 
 
@@ -157,8 +169,8 @@ def _format_peer(peer: controller_pb2.Peer, *, on_schedule: bool) -> Text:
     lag = format_lag(peer.lag) if peer.HasField("lag") else "replication lag unknown"
     if lag == _NO_LAG:
         text.append(f"; {lag}")
-    else:
-        is_planned = on_schedule or peer.HasField("next_sync_time") or _is_air_gapped(peer)
+    elif not peer.HasField("air_gap"):  # `describe_air_gap` counts the changes that wait for a bundle.
+        is_planned = on_schedule or peer.HasField("next_sync_time")
         text.append(f"\n  {lag}", style="" if is_planned else "yellow")
     if peer.limit_waits or peer.limit_uses:
         text.append("\n  limit used: ").append_text(_format_limit_usage(peer))
