@@ -222,7 +222,7 @@ def test_a_nested_site_is_judged_by_the_link_that_is_down(fleet: Fleet) -> None:
     assert "waiting for the next sync" not in root.ctl("get nodes", user="bob").err
     for path in ("/domains/ship/attention", "/domains/ship"):
         page = strip_tags(console_page(fleet, path, user="bob").text)
-        assert re.search("ship (is out of sync|has been disconnected)", page)
+        assert re.search("ship is out of sync|unreachable for 1m", page)
         assert "on schedule" not in page.lower()
 
     fleet.heal(region)
