@@ -17,6 +17,7 @@ from souverix.cli.global_options import Format
 from souverix.cli.output.output import Cell, styled
 from souverix.cli.output.reported_columns import reported_columns
 from souverix.cli.output.table import Minor, Wide
+from souverix.cli.output.times import format_age
 from souverix.cli.requests import send
 from souverix.cli.resources import Resource
 from souverix.cli.results import (
@@ -97,8 +98,8 @@ def format_drift(node: node_pb2.Node) -> Cell:
 
 def _is_dated_by_mode(node: node_pb2.Node, field: str) -> bool:
     """Returns whether a row's MODE column already shows the age of one of the node's timestamps."""
-    since = node.connectivity.unreachable_since_time
-    return bool(since.seconds) and getattr(node, field).seconds == since.seconds
+    since, time = node.connectivity.unreachable_since_time, getattr(node, field)
+    return bool(since.seconds) and (time == since or format_age(time) == format_age(since))
 
 
 def _format_health_column(node: node_pb2.Node) -> Cell:
