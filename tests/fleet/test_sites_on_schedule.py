@@ -183,11 +183,11 @@ def test_the_bundles_page_lists_a_command_until_its_result_arrives(fleet: Fleet)
     def read_page() -> str:
         return strip_tags(console_page(fleet, "/domains/global/bundles").text)
 
-    assert "island: 1 change waiting. Command ping has no result yet." in read_page()
+    assert "island: 1 change waiting. Command ping has no result yet from i1, n1." in read_page()
     assert "ping" in root.ctl("get commands --domain island --open").out
 
     root.send_bundle(island)
-    assert "1 exported and not yet confirmed. Command ping has no result yet." in read_page()
+    assert "1 exported and not yet confirmed. Command ping has no result yet from i1, n1." in read_page()
 
     fleet.advance(seconds=10)
     island.send_bundle(root)

@@ -32,6 +32,9 @@ WAIT_S = 1.0
 #: Maximum number of unfinished commands that are listed for each air-gapped site.
 MAX_COMMANDS_SHOWN = 5
 
+#: The number of nodes that are named for each waiting command.
+MAX_TARGETS_SHOWN = 3
+
 _EXPORT_METHOD = "ControllerService/ExportBundle"
 _IMPORT_METHOD = "ControllerService/ImportBundle"
 _PAUSE_METHOD = "RolloutService/ControlRollout"
@@ -95,15 +98,26 @@ async def _build_forms_view(request: BundleRequest, form: Mapping[str, str], err
         "denial": denial,
         "peers": peers,
         "bundle_peers": [peer for peer in peers if peer.HasField("export_time") or peer.HasField("import_time")],
-        "air_gaps": [
-            (peer, await _list_open_commands(console.client, peer)) for peer in peers if peer.HasField("air_gap")
-        ],
+        "air_gaps": [await _load_air_gap(console.client, peer) for peer in peers if peer.HasField("air_gap")],
         "transfers": console.transfers.list_session(request.session_key),
         "token": console.form_token,
         "form": form,
         "error": error,
     }
     return PageView("bundles", "Bundles", values, site.home_domain)
+
+
+async def _load_air_gap(
+    client: AsyncClient, peer: controller_pb2.Peer
+) -> tuple[controller_pb2.Peer, command_pb2.ListCommandsResponse, dict[str, command_pb2.ListDeliveriesResponse]]:
+    """Returns an air-gapped peer, its open commands, and the first pending deliveries of each command by name."""
+    reply, deliveries = await _list_open_commands(client, peer), {}
+    for command in reply.commands:
+        request = command_pb2.ListDeliveriesRequest(
+            name=command.name, states=[command_pb2.DELIVERY_STATE_PENDING], page_size=MAX_TARGETS_SHOWN
+        )
+        deliveries[command.name] = await client.call(request)
+    return peer, reply, deliveries
 
 
 async def _list_open_commands(client: AsyncClient, peer: controller_pb2.Peer) -> command_pb2.ListCommandsResponse:

@@ -160,6 +160,8 @@ async def _fetch_listing(
 async def _show_details(client: AsyncClient, kind_name: str, domain: str, name: str) -> PageView:
     kind = all_resources()[kind_name]
     resource = kind.extract_resource(await client.call(kind.get_request(name)))
+    # A domain that has a controller can only be retired.
+    verbs = ["edit"] if kind_name == "domain" and resource.authority.record.controller else ["edit", "delete"]
     values = {
         "kind": kind,
         "domain": domain,
@@ -167,7 +169,7 @@ async def _show_details(client: AsyncClient, kind_name: str, domain: str, name: 
         "resource": resource,
         "declared": _get_field_rows(resource.spec) if hasattr(resource, "spec") else [],
         "state": _get_field_rows(resource, *_HIDDEN_FIELDS),
-        "buttons": await _load_buttons(client, kind_name, ["edit", "delete"], domain, {domain}),
+        "buttons": await _load_buttons(client, kind_name, verbs, domain, {domain}),
         "absences": (await load_absences(client, domain)).only(domain),
     }
     title = display.short_name(name) if kind.names.endswith("*") else _kind_title(kind_name)

@@ -24,7 +24,7 @@ from souverix.cli.documents import reject_secret
 from souverix.cli.encryption import build_domain_encryptor, build_node_encryptor
 from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Abridged, Minor
-from souverix.cli.output.times import duration_seconds, format_time, format_time_with_age, parse_duration
+from souverix.cli.output.times import duration_seconds, format_age, format_time, format_time_with_age, parse_duration
 from souverix.cli.requests import apply_options, send
 from souverix.cli.resources import Resource
 from souverix.cli.results import Columns, format_due_time, present_details, present_rows, present_write, show_table
@@ -58,6 +58,12 @@ def _format_progress(command: command_pb2.Command) -> str:
     return f"{progress} cancellation requested" if is_cancelling else progress
 
 
+def _format_expiry(command: command_pb2.Command) -> str:
+    """Formats the expiry time, such as "in 5m" or "45s ago"."""
+    text = format_age(command.expire_time)
+    return text if text.startswith("in ") or not command.HasField("expire_time") else f"{text} ago"
+
+
 def _format_delivery_states(command: command_pb2.Command) -> str:
     """Formats the target counts by delivery state, such as "1 PENDING, 2 SUCCEEDED"."""
     return _format_counts({field.name.upper(): count for field, count in command.deliveries.ListFields()})
@@ -86,7 +92,7 @@ COLUMNS: Columns = {
     Minor("SEMANTICS"): "semantics",
     Minor("BY"): "principal",
     "ISSUED": "issue_time",
-    Minor("EXPIRES"): "expire_time",
+    Minor("EXPIRES"): _format_expiry,
     "DONE": _format_progress,
     "STATES": _format_delivery_states,
 }
