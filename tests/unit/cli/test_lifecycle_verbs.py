@@ -204,7 +204,7 @@ async def test_the_overview_counts_by_mode_phase_and_drift(serve: Serve, control
     controller.on(domain_pb2.ListDomainsRequest, reply)
     controller.on(controller_pb2.GetSiteRequest, controller_pb2.GetSiteResponse())
     result = await ctl("get", "overview", "region-a", "--server", await serve(controller))
-    for shown in ("region-a", "AUTONOMOUS", "UNKNOWN 3, LIVE 48", "ACTIVE 51", "1.4.7 40", " 7 ", " 9 "):
+    for shown in ("region-a", "AUTONOMOUS", "LIVE 48, UNKNOWN 3", "ACTIVE 51", "1.4.7 40", " 7 ", " 9 "):
         assert shown in result.out
     assert "changes to 5 nodes are not included yet" in result.err
     request = controller.requests(domain_pb2.ListDomainsRequest)[0]

@@ -21,7 +21,7 @@ from souverix.client.rollouts import (
     list_problems,
 )
 from souverix.formatting import format_count
-from souverix.v1 import rollout_pb2
+from souverix.v1 import advice_pb2, rollout_pb2
 
 BAR_WIDTH = 20
 
@@ -130,8 +130,9 @@ def show_rollout_details(
     output = session.output
     if report.advice:
         output.line()
-        # `show_rollout` has printed the rollout's own reason.
-        reasons = [*list_problems(rollout, report), *(reason for reason in report.reasons if reason != rollout.reason)]
+        # `show_rollout` has printed the rollout's own reason, which only the advice UNSAFE must not go without.
+        shown_reason = "" if report.advice == advice_pb2.ADVICE_UNSAFE else rollout.reason
+        reasons = [*list_problems(rollout, report), *(reason for reason in report.reasons if reason != shown_reason)]
         headline = describe_normal_progress(rollout, report) or enum_cell(report, "advice")
         output.line(headline, *filter(None, ["; ".join(reasons)]))
     if len(report.domains) > 1:
