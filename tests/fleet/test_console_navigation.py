@@ -219,3 +219,13 @@ def test_recent_outages_indicate_gaps_in_a_site_history(fleet: Fleet) -> None:
 
     page = console_page(fleet, "/domains/global/outages").text
     assert "Incomplete for zone: recent outages may be missing" in page
+
+
+def test_delete_is_not_offered_for_a_domain_that_has_a_controller(fleet: Fleet) -> None:
+    fleet.add_controller("zone")
+    fleet.root.ctl("create domain lab --parent global")
+
+    page = console_page(fleet, "/domains/global/domains").text
+
+    assert "delete-domain?name=domains%2Flab" in page
+    assert "delete-domain?name=domains%2Fzone" not in page

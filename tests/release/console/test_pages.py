@@ -109,9 +109,12 @@ def test_the_worst_nodes_come_first(stage: SampleFederation) -> None:
 def test_data_from_an_unreachable_node_shows_its_age(stage: SampleFederation, node: str) -> None:
     for page in (f"/domains/{TOP}/nodes?filter=id={node}", f"/nodes/{node}"):
         shown = stage.person(ADMIN).read(page)
-        assert re.search(r"was (ok|degraded) [<\d ]+m ago", shown)
-        assert re.search(r"(in spec|out of date|drifting) \(report [<\d ]+m old\)", shown)
-        assert not re.search(r"(?<!was) (ok|in spec) (?!\(report)", shown)
+        drift = "(in spec|out of date|drifting)"
+        # A row that has the age of its site does not repeat it.
+        if not re.search(rf"was . live [<\d ]+m ago was (ok|degraded) {drift} \(last report\)", shown):
+            assert re.search(r"was (ok|degraded) [<\d ]+m ago", shown)
+            assert re.search(rf"{drift} \(report [<\d ]+m old\)", shown)
+        assert not re.search(r"(?<!was) (ok|in spec) (?!\((last )?report)", shown)
 
 
 def test_node_card_shows_only_rollouts_that_select_the_node(stage: SampleFederation) -> None:
