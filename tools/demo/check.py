@@ -41,6 +41,9 @@ ATTENTION_ITEMS = {
     (attention_pb2.ATTENTION_KIND_NODE_DRIFT, f"nodes/{STANDBY}"),
 }
 
+#: The standby is unhealthy from the failure of the release until its rollback has finished.
+ROLLBACK_ITEM = (attention_pb2.ATTENTION_KIND_NODE_UNHEALTHY, f"nodes/{STANDBY}")
+
 #: How long a connectivity state must last to count as visible.
 VISIBLE_S = 5
 
@@ -58,7 +61,7 @@ def check_demo(demo: Demo) -> None:
         eventually(lambda: _check_pair(client))
         eventually(lambda: _check_custody(_get_node(client, ACTIVE)))
         eventually(_check_failed_rollout)
-        assert _has_expected_attention_items(client), "the failed release's attention items have disappeared"
+        wait_until(lambda: _has_expected_attention_items(client), "the same attention items after the rollback")
     with demo.federation.client(ISLAND) as client:
         [parent] = client.call(controller_pb2.ListPeersRequest()).peers
         assert not parent.last_error, f"{ISLAND} has dialled its parent: {parent}"
@@ -98,15 +101,15 @@ def check_demo(demo: Demo) -> None:
 
 
 def _has_expected_attention_items(client: Client) -> bool:
-    """Returns whether the queue has all `ATTENTION_ITEMS`, including any that are acknowledged or snoozed.
+    """Returns whether the queue has exactly `ATTENTION_ITEMS`, including any that are acknowledged or snoozed.
 
-    Raises `AssertionError` if it has any other item.
+    Raises `AssertionError` if it has any other item than `ROLLBACK_ITEM`, even briefly.
     """
     states = set(attention_pb2.AttentionState.keys()) - {"ATTENTION_STATE_UNSPECIFIED"}
     items = client.fetch_all(attention_pb2.ListAttentionItemsRequest(states=states)).items
-    unexpected = [item for item in items if (item.kind, item.resource) not in ATTENTION_ITEMS]
+    unexpected = [item for item in items if (item.kind, item.resource) not in {*ATTENTION_ITEMS, ROLLBACK_ITEM}]
     assert not unexpected, f"the demo starts with unexpected attention items: {unexpected}"
-    return {(item.kind, item.resource) for item in items} >= ATTENTION_ITEMS
+    return {(item.kind, item.resource) for item in items} == ATTENTION_ITEMS
 
 
 def _check_sample_data() -> None:
