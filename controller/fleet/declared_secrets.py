@@ -1,26 +1,23 @@
-"""Finds the secrets in policies and jobs."""
+"""Finds the secrets in policies and node overrides."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
-from controller.fleet.state_view import exists, get_resource_name
-from federation.events.aspects import JOB
+from controller.fleet.state_view import get_resource_name
 from federation.state.state import FederationState
 from souverix.trust.documents import struct_to_document
 from souverix.trust.secret_values import compute_secret_id, find_key_names, iter_secrets, parse_key_name
-from souverix.v1.command_pb2 import ApplyConfig
 from souverix.v1.node_pb2 import DesiredState
 from souverix.v1.policy_pb2 import PolicySpec
 from souverix.v1.secret_pb2 import Secret
 
 
-def iter_spec_secrets(spec: PolicySpec | DesiredState | ApplyConfig) -> Iterator[tuple[str, str]]:
+def iter_spec_secrets(spec: PolicySpec | DesiredState) -> Iterator[tuple[str, str]]:
     """Yields a (field, ciphertext) pair for each secret in `spec`. Fields have the form "sip:db.password"."""
-    attribute = "document" if isinstance(spec, ApplyConfig) else "configuration"
     for component in sorted(spec.components):
-        for path, ciphertext in iter_secrets(struct_to_document(getattr(spec.components[component], attribute))):
+        for path, ciphertext in iter_secrets(struct_to_document(spec.components[component].configuration)):
             yield f"{component}:{'.'.join(path)}", ciphertext
 
 
@@ -44,20 +41,20 @@ def find_replaced_secrets(history: PolicyHistory, secrets: set[tuple[str, str]])
 
 
 def secrets_in_domain(state: FederationState, domain: str) -> Iterator[Secret]:
-    """Yields the secrets in a domain's policies and jobs. See `iter_subject_secrets`."""
+    """Yields the secrets in a domain's policies. See `iter_subject_secrets`."""
     for subject in list_secret_holders(state, domain):
         yield from iter_subject_secrets(state, domain, subject, lambda _: True)
 
 
 def list_secret_holders(state: FederationState, domain: str) -> list[str]:
-    """Returns the subjects in a domain that can contain secrets: all policies and jobs, including deleted ones."""
-    return [*sorted(state.iter_subjects(domain, "policies")), *state.iter_subjects(domain, "jobs")]
+    """Returns the subjects in a domain that can contain secrets: all policies, including deleted ones."""
+    return sorted(state.iter_subjects(domain, "policies"))
 
 
 def iter_subject_secrets(
     state: FederationState, domain: str, subject: str, matches_key: Callable[[str], bool]
 ) -> Iterator[Secret]:
-    """Yields the secrets in a policy or job, filtered by calling `matches_key` on the encryption key name.
+    """Yields the secrets in a policy, filtered by calling `matches_key` on the encryption key name.
 
     Includes a policy's current and stable revisions, which can still be delivered after the policy is edited.
     """
@@ -77,10 +74,7 @@ def iter_subject_secrets(
             )
 
 
-def _read_specs(state: FederationState, domain: str, subject: str) -> list[PolicySpec | ApplyConfig]:
-    if subject.startswith("jobs/"):
-        job = JOB.read(state, domain, subject)
-        return [job.action.apply_config] if job and exists(state, domain, subject) else []
+def _read_specs(state: FederationState, domain: str, subject: str) -> list[PolicySpec]:
     history = read_policy_history(state, domain, subject.partition("/")[2])
     revisions = dict.fromkeys((history.latest, history.current, history.stable))
     return [revision.spec for revision in revisions if revision is not None]

@@ -1,7 +1,7 @@
 """Lists every domain secret that a resource has ever contained, and finds those that a revoked controller exposed.
 
 Each write that adds a secret also stores a `SecretsAdded` record. These records are never pruned, and a scan of them
-does not have to read any revision, command or node that has no secret.
+does not have to read any revision or node that has no secret.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ from controller.fleet.twin.node import find_node
 from federation.events.aspects import (
     DESIRED_STATE,
     EXISTENCE,
-    JOB,
     PLACEMENT,
     POLICY,
     POLICY_HISTORY,
@@ -33,9 +32,8 @@ from federation.events.aspects import (
 from federation.events.identifiers import Aspect, Key
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
-from souverix.internal.v1.records_pb2 import CommandRecord, SecretsAdded
+from souverix.internal.v1.records_pb2 import SecretsAdded
 from souverix.trust.secret_values import PREFIX, compute_secret_id, parse_key_domain, parse_key_name
-from souverix.v1.job_pb2 import JobSpec
 from souverix.v1.node_pb2 import DesiredState
 from souverix.v1.policy_pb2 import PolicySpec
 from souverix.v1.secret_pb2 import Secret
@@ -44,7 +42,6 @@ from souverix.v1.secret_pb2 import Secret
 SCANNED_ASPECTS: tuple[Aspect, ...] = (
     DESIRED_STATE,
     EXISTENCE,
-    JOB,
     PLACEMENT,
     POLICY,
     POLICY_HISTORY,
@@ -61,7 +58,7 @@ SCANNED_ASPECTS: tuple[Aspect, ...] = (
 _Value = tuple[str, str, str]
 
 #: A record that can contain secrets.
-_Holder = PolicySpec | DesiredState | JobSpec | CommandRecord
+_Holder = PolicySpec | DesiredState
 
 
 def build_secrets_record(key: Key, old: _Holder | None, new: _Holder | None) -> tuple[str, SecretsAdded] | None:
@@ -77,13 +74,12 @@ def build_secrets_record(key: Key, old: _Holder | None, new: _Holder | None) -> 
 
 
 def _find_values(body: _Holder | None) -> set[_Value]:
-    """Returns the domain secrets in a policy, job, command or node override."""
+    """Returns the domain secrets in a policy or node override."""
     if body is None or PREFIX.encode() not in body.SerializeToString():
         return set()
-    spec = body.action.apply_config if isinstance(body, JobSpec | CommandRecord) else body
     return {
         (field, compute_secret_id(ciphertext), key_name)
-        for field, ciphertext in iter_spec_secrets(spec)
+        for field, ciphertext in iter_spec_secrets(body)
         if (key_name := parse_key_name(ciphertext))
     }
 
@@ -157,7 +153,7 @@ class SecretScan:
                 values = _find_values(DESIRED_STATE.read(state_view, node.placement.domain, subject))
                 # The secrets that a node received after a move belong to its new domain.
                 return values if node.placement.domain == domain else values & recorded
-        elif subject.startswith(("policies/", "jobs/")) and domain in state.authority.records:
+        elif subject.startswith("policies/") and domain in state.authority.records:
             secrets = iter_subject_secrets(state, domain, subject, lambda _: True)
             return {(secret.field, secret.id, secret.key) for secret in secrets}
         return set()

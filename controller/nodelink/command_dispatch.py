@@ -48,14 +48,11 @@ from controller.fleet.desired.change_rules import check_levels, get_inherited_fr
 from controller.fleet.lifecycle.transitions import accepts_command
 from controller.fleet.rollouts.exceptions import get_restrictions
 from controller.fleet.state_view import set_time
-from controller.fleet.supply.config_files import add_labels
 from controller.nodelink.incidents import is_isolated
 from controller.nodelink.link import Link
 from controller.nodelink.links import Links
 from controller.nodelink.permits import PERMITS_PER_COMMIT
-from controller.nodelink.planned_updates import PlannedApply, record_planned_updates
 from controller.nodelink.session_states import SessionState
-from controller.pki.secret_delivery import SecretDelivery
 from controller.replica.journal import Journal
 from controller.replica.recovery import POLL_INTERVAL_S
 from controller.replica.replica import Replica
@@ -93,7 +90,6 @@ class Dispatcher:
     def __init__(self, replica: Replica, links: Links) -> None:
         self._replica = replica
         self._links = links
-        self._secrets = SecretDelivery(replica.keys.store, replica.state, replica.config.controller)
         self._traces = CommandTraces(replica.telemetry, replica.state, replica.config.controller.id)
         self._clock = replica.steady_clock
         self._inbox: deque[DelivererInput] = deque()
@@ -385,20 +381,9 @@ class Dispatcher:
         for group in split_submissions(records, lambda record: record[1].ByteSize()):
             await commit(journal, partial(draft, group=group))
         desired_states = DesiredStates(self._replica.state)
-        sends = [
-            (effect, _build_frame(effect, desired_states))
-            for effect in effects
-            if not isinstance(effect, RecordDelivery) and self._find_effect_link(effect) is not None
-        ]
-        updates = [
-            PlannedApply(effect.target.domain, effect.target.node, frame.command.action.apply_config)
-            for effect, frame in sends
-            if frame.command.action.HasField("apply_config")
-        ]
-        if updates:
-            await record_planned_updates(journal, self._replica.state, desired_states, updates)
-        for effect, frame in sends:
-            self._send(effect, frame)
+        for effect in effects:
+            if not isinstance(effect, RecordDelivery):
+                self._send(effect, desired_states)
 
     def _find_effect_link(self, effect: SendCommand | SendCancel | AcknowledgeAnswer) -> Link | None:
         """Returns the link on which to perform an effect, or None if that link has closed in the meantime."""
@@ -408,15 +393,13 @@ class Dispatcher:
         is_replaced = isinstance(effect, SendCommand) and effect.link_id != link.session.token
         return None if is_replaced else link
 
-    def _send(self, effect: SendCommand | SendCancel | AcknowledgeAnswer, frame: nodelink_pb2.ConnectResponse) -> None:
+    def _send(self, effect: SendCommand | SendCancel | AcknowledgeAnswer, desired_states: DesiredStates) -> None:
         link = self._find_effect_link(effect)
         if link is None:
             return
+        frame = _build_frame(effect, desired_states)
         if isinstance(effect, SendCommand):
             _fill_command_frame(frame.command, effect, self._clock.now_ms())
-            config = frame.command.action.apply_config
-            add_labels(self._replica.state, link.domain, f"nodes/{link.node}", config)
-            self._secrets.add_to(config, link)
             frame.command.traceparent = self._traces.record_send(
                 effect.target, effect.command.traceparent, effect.attempt
             )

@@ -41,9 +41,9 @@ async def list_losses(replica: Replica) -> list[Loss]:
 
 
 def scan_secrets(replica: Replica) -> Iterator[Loss | None]:
-    """Yields a `Loss` for each policy or job whose secrets can no longer be decrypted because the key was lost.
+    """Yields a `Loss` for each policy whose secrets can no longer be decrypted because the key was lost.
 
-    Yields None for every other policy or job that it reads, so that the caller can pause.
+    Yields None for every other policy that it reads, so that the caller can pause.
     """
     state = replica.state
     keys = DomainKeys(replica.keys.store, state, replica.config.controller)
@@ -59,20 +59,14 @@ def scan_secrets(replica: Replica) -> Iterator[Loss | None]:
                 continue
             first_secret, *other_secrets = secrets
             count_suffix = f" and {len(other_secrets)} more" if other_secrets else ""
-            collection, _, resource_id = subject.partition("/")
-            if collection == "policies":
-                advice = "set the value again"
-                fix = f"souverixctl set policy {domain}/{resource_id} --secret FIELD=-"
-            else:
-                advice = "delete this job, and create it again with a new value"
-                fix = f"souverixctl delete job {domain}/{resource_id}"
+            policy_id = subject.partition("/")[2]
             yield Loss(
                 kind=backup_pb2.LOSS_KIND_SECRET_KEY,
                 domain=domain,
                 resource=first_secret.resource,
                 message=f"{state.controller} has lost the decryption key for secret "
-                f"{first_secret.field[:80]}{count_suffix}; {advice}",
-                fix=fix,
+                f"{first_secret.field[:80]}{count_suffix}; set the value again",
+                fix=f"souverixctl set policy {domain}/{policy_id} --secret FIELD=-",
             )
 
 

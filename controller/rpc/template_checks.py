@@ -15,9 +15,8 @@ from controller.errors.exceptions import ServiceError
 from federation.errors import InvalidWrite
 from souverix.manifest.declaration import split_configuration
 from souverix.settings.config_files import FILES_KEY
-from souverix.templates.rendering import RendererFailed, check, may_depend_on_node, render
+from souverix.templates.rendering import RendererFailed, check
 from souverix.trust.documents import struct_to_document
-from souverix.trust.secret_values import has_secrets
 
 #: Limits checks to one child process at a time, so that they cannot exhaust the CPUs or the shared thread pool.
 _CHECKER: Final = ThreadPoolExecutor(max_workers=1, thread_name_prefix="templates")
@@ -28,28 +27,24 @@ async def check_templates(request: Message) -> None:
     if FILES_KEY.encode() not in request.SerializeToString():
         return
     run, checked_templates = asyncio.get_running_loop().run_in_executor, set[tuple[str, str]]()
-    for field, configuration in find_configurations(request):
+    for configuration in find_configurations(request):
         try:
-            templates, values = split_configuration(struct_to_document(configuration))
-            has_all_values = not (has_secrets(values) or any(map(may_depend_on_node, templates.values())))
-            # Only a command's document is complete enough to render. Other configurations can inherit values.
-            if field == "document" and has_all_values:
-                await run(_CHECKER, render, templates, values, {})
-            elif not checked_templates.issuperset(templates.items()):
+            templates, _ = split_configuration(struct_to_document(configuration))
+            if not checked_templates.issuperset(templates.items()):
                 await run(_CHECKER, check, templates)
                 checked_templates.update(templates.items())
         except RendererFailed as error:
             raise ServiceError(grpc.StatusCode.UNAVAILABLE, "TEMPLATES_NOT_CHECKED", f"{error}; try again") from error
         except ValueError as error:
-            raise InvalidWrite(str(error), field=field) from error
+            raise InvalidWrite(str(error), field="configuration") from error
 
 
-def find_configurations(message: Any) -> Iterator[tuple[str, Struct]]:
-    """Yields (field name, configuration) for every configuration in a message, at any depth."""
+def find_configurations(message: Any) -> Iterator[Struct]:
+    """Yields every configuration in a message, at any depth."""
     for field, value in message.ListFields():
         if isinstance(value, Struct):
-            if field.name in ("configuration", "document"):
-                yield field.name, value
+            if field.name == "configuration":
+                yield value
         elif field.message_type is not None and field.name != "actual_state":
             items = value if field.is_repeated else [value]
             for element in items.values() if isinstance(items, Mapping) else items:

@@ -19,8 +19,22 @@ from souverix.client.errors import BadInput
 from souverix.settings.options import combined, option
 from souverix.v1 import node_pb2, policy_pb2
 
-#: The options that build configuration documents.
-config_options = combined(
+#: The options that edit the components of a policy or a node override.
+declaration_options = combined(
+    option(
+        "--version [NAME=]VERSION",
+        "Desired version of component NAME, such as sip=2.1.0; use sip= to unset it. If there is "
+        "only one component, you can omit NAME here and in the configuration options. Repeatable.",
+        "versions",
+        multiple=True,
+    ),
+    option(
+        "--updater NAME=UPDATER",
+        "Install a component with the given updater, such as redis=systemd. Use redis=removed to "
+        "uninstall it, or redis=purged to also delete its data. Repeatable.",
+        "updaters",
+        multiple=True,
+    ),
     option(
         "--config-file [NAME=]FILE",
         "YAML or JSON file with the component's complete configuration, or - for stdin. Repeatable.",
@@ -42,25 +56,6 @@ config_options = combined(
         multiple=True,
         type=read_secret,
     ),
-)
-
-#: The options that edit the components of a policy or a node override.
-declaration_options = combined(
-    option(
-        "--version [NAME=]VERSION",
-        "Desired version of component NAME, such as sip=2.1.0; use sip= to unset it. If there is "
-        "only one component, you can omit NAME here and in the configuration options. Repeatable.",
-        "versions",
-        multiple=True,
-    ),
-    option(
-        "--updater NAME=UPDATER",
-        "Install a component with the given updater, such as redis=systemd. Use redis=removed to "
-        "uninstall it, or redis=purged to also delete its data. Repeatable.",
-        "updaters",
-        multiple=True,
-    ),
-    config_options,
     option(
         "--unset-config [NAME:]KEY",
         "Unset a configuration value, so that the inherited value applies again. To remove an "

@@ -50,13 +50,3 @@ def test_an_air_gapped_zone_commands_its_own_nodes(fleet: Fleet) -> None:
 
     assert "SUCCEEDED" in island.ctl("command", "ping", "edge-1", "--wait").out
     assert "edge-1" not in fleet.root.ctl("get", "nodes").out
-
-
-def test_a_document_that_no_agent_accepts_is_rejected_when_the_command_is_issued(fleet: Fleet) -> None:
-    fleet.add_node("edge-1")
-    deep_key = ".".join("a" * 17)
-
-    output = fleet.root.ctl(f"command apply-config edge-1 --config app:{deep_key}=1", code=None)
-
-    assert "nested deeper than 16 levels" in output.err
-    assert "apply-config" not in fleet.root.ctl("get commands").out

@@ -25,7 +25,7 @@ from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_text
 from controller.replica.node_rules import check_autonomy, check_etag
 from controller.replica.writes import WriteContext, audit_override
-from controller.rpc.admission.autonomy_checks import permissions_to_roll_out, permissions_to_run
+from controller.rpc.admission.autonomy_checks import permissions_to_roll_out
 from controller.rpc.admission.freeze_checks import authorize_exception
 from controller.rpc.services import ServicePart
 from controller.rpc.writes import write
@@ -129,7 +129,6 @@ class RolloutControl(ServicePart):
             if rollout.job:
                 _require_running(rollout.job, now_ms)
                 exception.job_create_time.FromMilliseconds(rollout.job.create_ms)
-                check_autonomy(context, permissions_to_run(rollout.job.spec.action), domain_rollout.domain)
             elif rollout.history:
                 check_autonomy(context, permissions_to_roll_out(rollout.history), domain_rollout.domain)
             if request.lifts_freezes or not request.groups:
@@ -248,7 +247,6 @@ def _control_job(context: WriteContext, job: Job, request: ControlRolloutRequest
     if request.action in _STOP_ACTIONS:
         draft = draft_user_stop(state_view, job.rollout, request, principal, state_view.wall_ms)
     else:
-        check_autonomy(context, permissions_to_run(job.spec.action), job.rollout.owner)
         if request.action == ROLLOUT_ACTION_APPROVE:
             _require_second_user(principal, [job.author], job.name)
             draft = decisions.draft_approval(state_view, job.rollout, principal, job.spec.strategy, state_view.wall_ms)

@@ -65,7 +65,7 @@ RETRY_AFTER_MS: Final = 3_600_000
 RECHECK_MS: Final = 2_000
 
 #: The actions that can interrupt a node's service. Decommissioning steps run on nodes that are already out of service.
-_DISRUPTIVE_ACTIONS: Final = ("apply_config", "apply_desired_state", "restart", "run_script")
+_DISRUPTIVE_ACTIONS: Final = ("apply_desired_state", "restart", "run_script")
 
 #: Maps the names of the components that a node must change to digests of their targets.
 Changes = Mapping[str, str]

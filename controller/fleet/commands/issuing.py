@@ -5,10 +5,8 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping
 
-from controller.fleet.configuration_drift import compute_configuration_hash
 from controller.fleet.state_view import timestamp
 from federation.errors import InvalidWrite
-from federation.events.identifiers import is_valid_id
 from federation.writes.proposal import MAX_EVENT_BYTES
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import command_pb2
@@ -24,9 +22,6 @@ MAX_PING_BYTES = 1024
 
 #: Maximum size of the issuer's reason.
 MAX_REASON_BYTES = 1024
-
-#: Maximum size of a policy version. Policy definitions have the same limit.
-MAX_VERSION_BYTES = 128
 
 DEFAULT_TTL_S = 300
 MAX_TTL_S = 30 * 24 * 3600
@@ -118,28 +113,6 @@ def check_action(action: command_pb2.Action) -> None:
         raise InvalidWrite(f"action.ping.payload is longer than {MAX_PING_BYTES} bytes")
     if kind == "run_script" and not action.run_script.script:
         raise InvalidWrite("action.run_script.script is required")
-    if kind == "apply_config":
-        _check_apply_config(action.apply_config)
-
-
-def _check_apply_config(config: command_pb2.ApplyConfig) -> None:
-    if not (config.policy or config.components):
-        raise InvalidWrite("action.apply_config.components is required unless a policy is specified")
-    for name, component in config.components.items():
-        if not name:
-            raise InvalidWrite("action.apply_config.components: every component needs a name")
-        if not component.HasField("document"):
-            raise InvalidWrite(
-                f"action.apply_config.components: {name[:80]!r} needs a document; to change a version, "
-                "use a policy or a node override"
-            )
-        compute_configuration_hash(component.document)  # Rejects what an agent cannot hash.
-    if config.policy and not is_valid_id(config.policy):
-        raise InvalidWrite(f"action.apply_config.policy {config.policy[:80]!r} is not a valid ID")
-    if len(config.policy_version.encode()) > MAX_VERSION_BYTES:
-        raise InvalidWrite(f"action.apply_config.policy_version is longer than {MAX_VERSION_BYTES} bytes")
-    if config.policy_version and not config.policy:
-        raise InvalidWrite("action.apply_config.policy_version requires action.apply_config.policy")
 
 
 def _resolve_ttl_ms(request: command_pb2.IssueCommandRequest, wait_ms: int) -> int:

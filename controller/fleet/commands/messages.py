@@ -69,9 +69,7 @@ class CommandForNodes:
     def obeys_constraints(self) -> bool:
         """Whether maintenance windows and other constraints apply to the command, in addition to freezes."""
         # A repair is delivered like an edit, so overriding the constraints of its command would achieve nothing.
-        return self.action.HasField("apply_desired_state") or (
-            self.action.HasField("apply_config") and self.override_domain is None
-        )
+        return self.action.HasField("apply_desired_state")
 
 
 def changes_node(action: command_pb2.Action) -> bool:

@@ -27,7 +27,7 @@ from controller.rpc.admission.revision_checks import history_before
 from federation.events import aspects
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import records_pb2
-from souverix.v1 import access_pb2, attestation_pb2, command_pb2, lifecycle_pb2, node_pb2, policy_pb2
+from souverix.v1 import access_pb2, attestation_pb2, lifecycle_pb2, node_pb2, policy_pb2
 
 #: A function that returns the autonomy flags required for a change.
 FlagResolver = Callable[[RecordChange], Permissions]
@@ -44,11 +44,6 @@ def check_change(change: RecordChange, default_flags: Permissions) -> None:
         return
     resolve_flags = _FLAG_RESOLVERS.get(aspect)
     check_autonomy(context, resolve_flags(change) if resolve_flags else default_flags, change.key.domain)
-
-
-def permissions_to_run(action: command_pb2.Action) -> Permissions:
-    """Returns the autonomy flags that a command or job requires. Reapplying the desired state requires no flags."""
-    return POLICIES if action.HasField("apply_config") else ()
 
 
 def permissions_to_roll_out(history: PolicyHistory) -> Permissions:
@@ -143,6 +138,4 @@ _FLAG_RESOLVERS: Final[dict[Aspect, FlagResolver]] = {
     aspects.ENDORSEMENT_KEY: lambda change: () if change.new is None else POLICIES,
     aspects.TPM_MANUFACTURER: lambda change: () if change.new is None else POLICIES,
     aspects.JOIN_TOKEN: _flags_for_join_token,
-    aspects.COMMAND: lambda change: permissions_to_run(change.new_value.action),
-    aspects.JOB: lambda change: permissions_to_run(change.new.action) if change.new else (),
 }

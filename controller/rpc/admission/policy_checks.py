@@ -15,12 +15,9 @@ evaluate the nodes in the request and representative samples of the rest. This d
 
 from __future__ import annotations
 
-import copy
 import secrets
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
-
-from google.protobuf.struct_pb2 import Struct
 
 from controller.auth.roles import Role
 from controller.fleet.desired.effective import (
@@ -35,7 +32,6 @@ from controller.fleet.desired.effective import (
 )
 from controller.fleet.desired.software import stable_policies_on_path, written_policies_on_path
 from controller.fleet.desired.sources import find_winning_contributions
-from controller.fleet.documents import merge
 from controller.fleet.domain_rules import path_to
 from controller.fleet.enrollment.hardware import build_entry_node_spec
 from controller.fleet.revisions.history import read_policy_history
@@ -49,7 +45,7 @@ from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
 from federation.state.scan import StateScan
 from souverix.internal.v1 import records_pb2
-from souverix.v1 import artifact_pb2, command_pb2, endorsement_pb2, job_pb2, node_pb2, policy_pb2
+from souverix.v1 import artifact_pb2, endorsement_pb2, node_pb2, policy_pb2
 
 #: A node's (domain, subject).
 _NodeRef = tuple[str, str]
@@ -122,13 +118,6 @@ def check_move(change: RecordChange[records_pb2.Placement]) -> None:
         _check_node(change, placement.domain, change.new_value.domain)
 
 
-def check_command(change: RecordChange[records_pb2.CommandRecord]) -> None:
-    """Rejects a command whose configuration contradicts an enforced policy."""
-    if change.new_value.action.HasField("apply_config"):
-        nodes = [(change.key.domain, f"nodes/{node}") for node in change.new_value.nodes]
-        _check_apply_config(change, change.new_value.action.apply_config, nodes)
-
-
 def check_artifact(change: RecordChange[artifact_pb2.ArtifactSpec]) -> None:
     """Prevents the caller from substituting different content for a version that an ancestor's policy enforces."""
     new, supply_policy = change.new, SupplyPolicyEvaluator(change.before, 0)
@@ -176,12 +165,6 @@ def check_policy(change: RecordChange[policy_pb2.PolicySpec]) -> None:
         is_hidden = not change.has_role(Role.VIEWER, policy.domain)
         if new is None and is_hidden and _is_selected_by_id(change, policy):
             _require_viewer(change, policy)
-
-
-def check_job(change: RecordChange[job_pb2.JobSpec]) -> None:
-    """Checks a job against all nodes in its subtree, because its filter may match additional nodes later."""
-    if change.new is not None and change.new.action.HasField("apply_config"):
-        _check_apply_config(change, change.new.action.apply_config)
 
 
 def _check_node(change: RecordChange, old_domain: str | None, new_domain: str | None) -> None:
@@ -279,18 +262,6 @@ def _check_policy_visible(
         _require_viewer(change, policy)
 
 
-def _check_apply_config(
-    change: RecordChange, apply_config: command_pb2.ApplyConfig, nodes: Iterable[_NodeRef] | None = None
-) -> None:
-    """Rejects an ApplyConfig action that contradicts an enforced policy, unless the caller may override the policy.
-
-    `nodes` defaults to all nodes in the subtree.
-    """
-    for policy, _ in _find_governed_nodes(change, get_policies_on_path, nodes):
-        if _contradicts(apply_config, policy):
-            _require_operator(change, policy)
-
-
 def _find_governed_nodes_in_any_revision(change: RecordChange) -> Iterator[_GovernedNode]:
     """Like `_find_governed_nodes`, but includes older revisions that nodes keep during a rollout or after an abort."""
     return (
@@ -298,50 +269,22 @@ def _find_governed_nodes_in_any_revision(change: RecordChange) -> Iterator[_Gove
     )
 
 
-def _find_governed_nodes(
-    change: RecordChange, select_revisions: _RevisionSelector, nodes: Iterable[_NodeRef] | None = None
-) -> Iterator[_GovernedNode]:
-    """Yields the enforced policies on `nodes` that the caller may not override.
-
-    If `nodes` is None, representative nodes from the whole subtree are used.
-    """
+def _find_governed_nodes(change: RecordChange, select_revisions: _RevisionSelector) -> Iterator[_GovernedNode]:
+    """Yields the enforced policies that the caller may not override, on representative nodes of the subtree."""
     protected_names = {policy.name for policy in _protected_policies(change)}
-    if nodes is None:
-        path_policies = _policies_on_path(change, change.key.domain, select_revisions)
-        nodes = (
-            node
-            for candidate in path_policies
-            if candidate.name in protected_names
-            for node in _sample_subtree_nodes(change, candidate)
-        )
+    nodes = (
+        node
+        for candidate in _policies_on_path(change, change.key.domain, select_revisions)
+        if candidate.name in protected_names
+        for node in _sample_subtree_nodes(change, candidate)
+    )
     state_view = StateScan(change.after.state)
-    for domain, subject in nodes if protected_names else ():
+    for domain, subject in nodes:
         for policy in select_node_policies(
             state_view, domain, subject, _policies_on_path(change, domain, select_revisions)
         ):
             if policy.name in protected_names:
                 yield _GovernedNode(policy, domain)
-
-
-def _contradicts(apply_config: command_pb2.ApplyConfig, policy: PolicyAtRevision) -> bool:
-    """Returns whether a command's configuration contradicts a policy."""
-    for name in set(apply_config.components) & set(policy.spec.components):
-        requested, enforced = apply_config.components[name], policy.spec.components[name]
-        has_documents = enforced.HasField("configuration") and requested.HasField("document")
-        if has_documents and requested.document != _apply_configuration(
-            requested.document, enforced.configuration, policy
-        ):
-            return True
-    return False
-
-
-def _apply_configuration(document: Struct, configuration: Struct, policy: PolicyAtRevision) -> Struct:
-    """Returns `document` after the policy's `configuration` has been applied to it."""
-    if policy.spec.configuration_mode == node_pb2.CONFIGURATION_MODE_REPLACE:
-        return configuration
-    merged = copy.deepcopy(document)
-    merge(merged, configuration)
-    return merged
 
 
 def _is_selected_by_id(change: RecordChange, policy: PolicyAtRevision) -> bool:

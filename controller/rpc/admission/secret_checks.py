@@ -70,5 +70,5 @@ def record_secrets(change: RecordChange) -> None:
 def _collect_secrets(spec: Message | None) -> set[tuple[SecretPath, str]]:
     if spec is None or PREFIX.encode() not in spec.SerializeToString():
         return set()
-    documents = (struct_to_document(configuration) for _, configuration in find_configurations(spec))
+    documents = (struct_to_document(configuration) for configuration in find_configurations(spec))
     return {secret for document in documents for secret in iter_secrets(document)}

@@ -16,7 +16,7 @@ from souverix.node.work.applier import Applier, Output
 from souverix.node.work.collected_logs import CollectedLogs
 from souverix.node.work.decommissioning import DecommissionHooks
 from souverix.node.work.scripts import Scripts
-from souverix.node.work.targets import check_apply_config, check_supported
+from souverix.node.work.targets import check_supported
 from souverix.v1 import lifecycle_pb2
 
 MAX_PING_BYTES = 1024
@@ -89,10 +89,6 @@ async def _refresh_inventory(workers: Workers, action: action_pb2.ResolvedAction
     }
 
 
-async def _apply_config(workers: Workers, action: action_pb2.ResolvedAction, receive_us: int) -> Output:
-    return await workers.applier.apply(action.apply_config, str(receive_us))
-
-
 def _check_complete_step(action: action_pb2.ResolvedAction) -> None:
     # Commands are not signed, so a relay between the node and its controller could forge one.
     if action.complete_step.step == lifecycle_pb2.DECOMMISSION_STEP_WIPED:
@@ -135,7 +131,6 @@ async def _repair(workers: Workers, action: action_pb2.ResolvedAction, receive_u
 HANDLERS = {
     "ping": ActionHandler(_ping, _check_ping),
     "refresh_inventory": ActionHandler(_refresh_inventory),
-    "apply_config": ActionHandler(_apply_config, lambda action: check_apply_config(action.apply_config)),
     "apply_desired_state": ActionHandler(_repair, _check_repair, is_long=True),
     "complete_step": ActionHandler(_complete_step, _check_complete_step, is_long=True),
     "restart": ActionHandler(_restart),

@@ -1,4 +1,4 @@
-"""Applies configurations, policies and versions, from the node's desired state or on command.
+"""Applies the node's desired state, and repairs or restarts components on command.
 
 The updater service changes managed components (`souverix.node.work.components`). For a component without an updater,
 the agent only stores the configuration as a file (`souverix.node.storage.configuration`).
@@ -15,7 +15,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from souverix.agent.v1 import action_pb2
-from souverix.node.clock import timestamp, wait_for_any
+from souverix.node.clock import wait_for_any
 from souverix.node.errors import AgentError, CommandRejected, UpdateFailed
 from souverix.node.logs import EventLog
 from souverix.node.storage.configuration import ActivePolicy
@@ -98,23 +98,6 @@ class Applier:
     def is_working(self) -> bool:
         """Whether a change is in progress, or a new desired state is waiting to be processed."""
         return self._lock.locked() or self._state_received.is_set()
-
-    async def apply(self, request: action_pb2.ResolvedConfig, command: str) -> Output:
-        """Applies a command's configuration once. `command` is an ID that is stable across restarts.
-
-        Raises CommandRejected, StateUnavailable or UpdateFailed.
-        """
-        async with self._lock:
-            targets = self._build_targets(request, command)
-            effective_targets = {name: target for name, target in targets.items() if target.config}
-            if not (effective_targets or request.policy):
-                raise _build_no_updater_error(request.components)
-            await self.secrets.receive_with_retries(request)
-            for target in effective_targets.values():
-                self._check_secrets(target.config)
-            with self._applying(request, {}):
-                await self._change_all(effective_targets, self._update)
-        return self._build_output(request, effective_targets)
 
     async def repair(self, names: Collection[str], command: str) -> Output:
         """Has the controller resend the specs of components, and waits until they are applied.
@@ -239,7 +222,7 @@ class Applier:
                 name: target if target.attempt else replace(target, repair=get_repair(name))
                 for name, target in targets.items()
             }
-            await self._change_all(empty_targets | targets, self._set_target)
+            await self._change_all(empty_targets | targets)
         if rejection:
             raise UpdateFailed(rejection)
 
@@ -273,12 +256,12 @@ class Applier:
         has_updater = name in self._components.names
         return (self._components if has_updater else self.reporter.configuration).config_hash(name)
 
-    async def _change_all(self, targets: Mapping[str, Target], change_managed: ChangeComponent) -> None:
+    async def _change_all(self, targets: Mapping[str, Target]) -> None:
         """Applies all targets concurrently. Components without an updater only have their configuration stored."""
 
         async def change(name: str, target: Target) -> None:
             if name in self._components.names:
-                await change_managed(name, target)
+                await self._set_target(name, target)
             else:
                 self._store_document(name, target)
 
@@ -298,9 +281,9 @@ class Applier:
                 )
         return rejection
 
-    def _build_targets(self, request: action_pb2.ResolvedConfig, command: str = "") -> dict[str, Target]:
+    def _build_targets(self, request: action_pb2.ResolvedConfig) -> dict[str, Target]:
         """Returns the targets of this node's components, including any rollout parameters. Raises CommandRejected."""
-        requested_targets, terms = build_targets(request, command), request.terms
+        requested_targets, terms = build_targets(request), request.terms
         accepted_targets = {
             name: self._components.accepted_target(name, requested_targets[name]) for name in sorted(requested_targets)
         }
@@ -340,10 +323,6 @@ class Applier:
         if target != current_target:
             self._components.set_target(name, target)
 
-    def _check_secrets(self, config: str) -> None:
-        if reason := self.secrets.find_missing_reason(config):
-            raise UpdateFailed(reason)
-
     def _require_secrets(self, name: str, target: Target) -> None:
         """Raises UpdateFailed if a secret is unavailable. The update stays pending, because the secret may arrive
         later.
@@ -369,7 +348,8 @@ class Applier:
                 store.remove(name)
                 self._is_report_due = True
         elif target.config and target.config_hash != store.config_hash(name):
-            self._check_secrets(target.config)
+            if reason := self.secrets.find_missing_reason(target.config):
+                raise UpdateFailed(reason)
             document = json.loads(target.config, parse_int=float)
             store.apply(name, document, self.reporter.clock.wall_us())
             self._is_report_due = True
@@ -435,16 +415,6 @@ class Applier:
             is_temporary = isinstance(error, PayloadUnavailable) and not isinstance(error, PayloadPostponed)
             raise (_DownloadInterrupted if is_temporary else UpdateFailed)(reason) from error
         return target
-
-    def _build_output(self, request: action_pb2.ResolvedConfig, applied_targets: Mapping[str, Target]) -> Output:
-        components: Output = {name: {"config_hash": target.config_hash} for name, target in applied_targets.items()}
-        apply_time = timestamp(self.reporter.clock.wall_us()).ToJsonString()
-        output: Output = {"apply_time": apply_time, "components": components}
-        if request.policy:
-            output |= {"policy": request.policy, "policy_version": request.policy_version}
-        if ignored_names := sorted({*request.components} - {*applied_targets}):
-            output["ignored_components"] = [*ignored_names]
-        return output
 
 
 def _build_no_updater_error(names: Collection[str]) -> UpdateFailed:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
@@ -20,7 +19,7 @@ from souverix.node.storage.configuration import ConfigurationStore
 from souverix.node.work.components import Components
 from souverix.tasks import first_done
 from souverix.tpm.errors import TpmError
-from souverix.trust.errors import SecretNotDelivered, TrustError
+from souverix.trust.errors import TrustError
 from souverix.trust.files import Credentials
 from souverix.trust.secret_messages import MAX_SECRET_BYTES, MAX_SECRETS, declared_secrets
 from souverix.trust.secret_values import SecretPath, compute_secret_id, iter_secrets, parse_key_name
@@ -30,12 +29,6 @@ if TYPE_CHECKING:
 
 CHECK_INTERVAL_S = 5.0
 """Interval for detecting key changes and for retrying a failed TPM."""
-
-MAX_TPM_WAIT_S = 600.0
-"""How long a command waits for the TPM. Later commands are blocked meanwhile."""
-
-STOP_GRACE_S = 5.0
-"""How long a command keeps waiting once the agent is stopping. systemd kills the agent after 30 s."""
 
 
 class ReceivedSecrets:
@@ -53,7 +46,6 @@ class ReceivedSecrets:
         #: Decryption errors, keyed by secret ID.
         self._errors: dict[str, Exception] = {}
         self._problem = ""
-        self._stopped = asyncio.Event()
         self._store, self._components = store, components
         #: Why each missing secret is unavailable, keyed by its ciphertext in the configuration.
         self._missing: dict[str, str] = {}
@@ -69,7 +61,6 @@ class ReceivedSecrets:
             await wait_for_any(stop, timeout_s=CHECK_INTERVAL_S)
             if await first_done(stop.wait(), self.restore()) and not stop.is_set():
                 report()
-        self._stopped.set()
 
     async def restore(self) -> bool:
         """Restores the local keys and configuration documents to tmpfs. Returns whether a document was written."""
@@ -93,22 +84,6 @@ class ReceivedSecrets:
         if str(cause) != self._problem:
             EventLog().error("secrets_key_unavailable", cause=cause)
         self._problem = str(cause)
-
-    async def receive_with_retries(self, request: ResolvedConfig) -> None:
-        """Stores a request's secrets, retrying while the TPM is temporarily unavailable. Raises StateUnavailable."""
-        await first_done(self._keep_trying(request), self._fail_on_shutdown())
-
-    async def _fail_on_shutdown(self) -> None:
-        await self._stopped.wait()
-        await asyncio.sleep(STOP_GRACE_S)
-        raise StateUnavailable("the agent stopped while waiting for the TPM to decrypt secrets; retry the command")
-
-    async def _keep_trying(self, request: ResolvedConfig) -> None:
-        deadline_s = time.monotonic() + MAX_TPM_WAIT_S
-        await self.receive(request)
-        while SecretNotDelivered in map(type, self._errors.values()) and time.monotonic() < deadline_s:
-            await asyncio.sleep(CHECK_INTERVAL_S)
-            await self.receive(request)
 
     async def receive(self, request: ResolvedConfig) -> None:
         """Stores a request's secrets locally, so that a rollback needs no controller. Raises StateUnavailable."""

@@ -28,17 +28,8 @@ def check_supported(request: Message, description: str) -> None:
         raise CommandRejected(f"{description} has fields that this agent does not support ({paths}); upgrade the agent")
 
 
-def check_apply_config(request: action_pb2.ResolvedConfig) -> None:
-    """Raises CommandRejected if no node could apply the request."""
-    targets = build_targets(request).values()
-    if any(target.version or target.payload or target.updater for target in targets):
-        raise CommandRejected("apply_config cannot change a component's version or updater")
-    if all(target.is_empty for target in targets) and not request.policy:
-        raise CommandRejected("apply_config needs a document for a component")
-
-
-def build_targets(request: action_pb2.ResolvedConfig, command: str = "") -> dict[str, Target]:
-    """Returns each component's target. `command` identifies the requesting command, if any. Raises CommandRejected."""
+def build_targets(request: action_pb2.ResolvedConfig) -> dict[str, Target]:
+    """Returns each component's target. Raises CommandRejected."""
     _check_names(request)
     return {
         name: Target(
@@ -52,7 +43,6 @@ def build_targets(request: action_pb2.ResolvedConfig, command: str = "") -> dict
             },
             config=_to_canonical_json(component.document) if component.HasField("document") else "",
             labels=dict(request.labels.values) if request.HasField("labels") else None,
-            command=command,
             spec_digest=component.spec_digest,
         )
         for name, component in sorted(request.components.items())

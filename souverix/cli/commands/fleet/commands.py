@@ -12,16 +12,7 @@ from typing import Any
 import click
 
 from souverix.cli import listing, options, verbs
-from souverix.cli.commands.fleet.nodes import NODES
-from souverix.cli.component_options import (
-    ComponentEdits,
-    config_options,
-    fetch_reported_components,
-    get_node_component_names,
-)
 from souverix.cli.confirmation import MAX_NODES_WITHOUT_PROMPT, confirm, dry_run, yes_option
-from souverix.cli.documents import reject_secret
-from souverix.cli.encryption import build_domain_encryptor, build_node_encryptor
 from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Abridged, Minor
 from souverix.cli.output.times import duration_seconds, format_age, format_time, format_time_with_age, parse_duration
@@ -41,7 +32,7 @@ from souverix.formatting import (
     normalize_numbers,
 )
 from souverix.settings.options import combined, option
-from souverix.v1 import command_pb2, node_pb2
+from souverix.v1 import command_pb2
 
 # Extra wait after a command expires, so that results can propagate back from the delivering controller.
 WAIT_MARGIN_S = 30.0
@@ -314,45 +305,6 @@ def refresh_inventory(session: Session, **option_values: Any) -> None:
     """
     action = command_pb2.Action(refresh_inventory=command_pb2.RefreshInventory())
     _issue_command(session, action, option_values)
-
-
-@group.command("apply-config")
-@config_options
-@options.key_holder_option
-@_override_option
-@_issue_options
-@yes_option
-def apply_config(session: Session, **option_values: Any) -> None:
-    """Replace the configuration of components on nodes. Secret values require a single node or --domain.
-
-    Delivery to a node is deferred while changes to it are blocked, so choose a --ttl long enough to reach the next
-    maintenance window.
-
-    \b
-    souverixctl command apply-config a1-gw-1 --config-file sip=gw.yaml --wait
-    souverixctl command apply-config a1-gw-1 --config sip:log.level=debug --ttl 17h
-    """
-    nodes = option_values["nodes"]
-    is_single_node = len(nodes) == 1
-    encrypt = build_node_encryptor(session, options.full_name("nodes/*", nodes[0])) if is_single_node else reject_secret
-    if option_values["domain"]:
-        encrypt = build_domain_encryptor(session, option_values["domain"], option_values["key_holder"])
-    if not (edits := ComponentEdits(option_values, encrypt)):
-        raise BadInput("no configuration specified", "use --config-file NAME=FILE or --config NAME:KEY=VALUE")
-    spec = node_pb2.DesiredState()
-    edits.apply_to(spec, lambda: _fetch_target_components(session, option_values))
-    action = command_pb2.Action()
-    for name, component in spec.components.items():
-        action.apply_config.components[name].document.CopyFrom(component.configuration)
-    _issue_command(session, action, option_values)
-
-
-def _fetch_target_components(session: Session, option_values: dict[str, Any]) -> set[str]:
-    if nodes := option_values["nodes"]:
-        names = (options.full_name("nodes/*", node) for node in nodes)
-        return {component for name in names for component in get_node_component_names(NODES.fetch(session, name)[1])}
-    selection = {name: option_values[name] for name in ("domain", "include_subtree", "filter")}
-    return fetch_reported_components(session, **selection)
 
 
 @group.command("apply-desired")
