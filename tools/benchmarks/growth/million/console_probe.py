@@ -17,7 +17,8 @@ from tools.benchmarks.report import percentile, print_progress
 from tools.benchmarks.reports import ROOT
 from tools.lab.waiting import wait_until
 
-_FILTER = "version < 1.4.8 AND tags:rack-2 AND mode = LIVE"
+#: After a failover, no node is `LIVE` until its zone has reconnected to the new leader.
+_FILTER = "version < 1.4.8 AND tags:rack-2 AND (mode = LIVE OR last_known_mode = LIVE)"
 
 #: Each page's path, and a string that the page contains only if it shows the fleet.
 _PAGES = {
