@@ -43,6 +43,7 @@ from controller.fleet.commands.messages import (
     get_command_subject,
     get_delivery_key,
 )
+from controller.fleet.commands.script_results import enforce_result_limit
 from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.desired.change_rules import check_levels, get_inherited_freezes
 from controller.fleet.lifecycle.transitions import accepts_command
@@ -123,6 +124,7 @@ class Dispatcher:
 
     def on_result(self, link: Link, result: nodelink_pb2.CommandResult) -> None:
         """Queues a node's command result for processing."""
+        enforce_result_limit(self._replica.state, link.domain, result)
         answer = answer_from_result(result)
         if answer is not None:
             target = DeliveryTarget(link.domain, result.command_id, link.node)
@@ -267,7 +269,7 @@ class Dispatcher:
 
     # State lookups.
 
-    def _accepts_action(self, domain: str, node: str, action: str) -> bool:
+    def _accepts_action(self, domain: str, node: str, action: command_pb2.Action) -> bool:
         lifecycle = LIFECYCLE.read(self._replica.state, domain, f"nodes/{node}")
         return accepts_command(lifecycle, action)
 
@@ -440,6 +442,7 @@ def _fill_command_frame(frame: nodelink_pb2.CommandFrame, effect: SendCommand, n
         if command.semantics is Semantics.AT_MOST_ONCE
         else command_pb2.DELIVERY_SEMANTICS_AT_LEAST_ONCE
     )
+    frame.max_result_bytes = command.max_result_bytes
     set_time(frame.expire_time, command.expire_ms)
     set_time(frame.send_time, now_ms)
 

@@ -19,8 +19,8 @@ from controller.fleet.desired.change_rules import (
     get_required_battery_pct,
     without_windows,
 )
-from controller.fleet.lifecycle.stages import COMMAND_ONLY_STAGES, ISOLATED, MAINTENANCE
-from controller.fleet.lifecycle.transitions import ALLOWED_IN_ISOLATION
+from controller.fleet.lifecycle.stages import MAINTENANCE
+from controller.fleet.lifecycle.transitions import get_rejecting_stages
 from controller.fleet.state_view import StateView
 from controller.readmodel.filter import compile_filter
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
@@ -40,10 +40,9 @@ def find_matching_nodes(snapshot: Snapshot, domains: Collection[str], node_filte
 
 def forecast_targets(snapshot: Snapshot, state_view: StateView, command: CommandForNodes) -> command_pb2.TargetForecast:
     """Counts how many of a command's targets in one domain are ready, blocked, offline or isolated."""
-    domain, action = command.domain, command.action.WhichOneof("action")
+    domain = command.domain
     rows = snapshot.columns.ids.find_rows(command.nodes).astype(np.int64)
-    rejecting_stages = COMMAND_ONLY_STAGES if action == "apply_desired_state" else ISOLATED
-    is_isolated = snapshot.in_stages(rejecting_stages, rows) & (action not in ALLOWED_IN_ISOLATION)
+    is_isolated = snapshot.in_stages(get_rejecting_stages(command.action), rows)
     is_connected = np.isin(snapshot.column("mode", rows), (Mode.LIVE, Mode.DELAYED)) & ~is_isolated
     is_ready = is_connected.copy()
     if command.obeys_constraints:

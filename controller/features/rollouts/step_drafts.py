@@ -122,6 +122,7 @@ def start_job_steps(
         issuing_controller=controller,
         reason=job.name,
         job=job.name,
+        max_result_bytes=job.spec.max_result_bytes,
     )
     proposal.write(domain, get_command_subject(command_id), COMMAND, command, principal=principal)
 

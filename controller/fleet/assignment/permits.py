@@ -217,7 +217,7 @@ def _can_release(state_view: StateView, domain: str, node: str, changes: Changes
 def awaits_permit(state_view: StateView, command: CommandForNodes, node: str, now_ms: int) -> bool:
     """Returns whether a command needs a permit before it is sent to a node. A job's command has a step instead."""
     domain = command.domain
-    if command.job or command.action.WhichOneof("action") not in _DISRUPTIVE_ACTIONS:
+    if command.job or not command.needs_permission or command.action.WhichOneof("action") not in _DISRUPTIVE_ACTIONS:
         return False
     if find_group(state_view, find_group_rule(state_view, domain), domain, node) is None:
         return False

@@ -30,6 +30,7 @@ from controller.fleet.commands.delivery import (
 )
 from controller.fleet.commands.messages import CommandForNodes
 from controller.fleet.commands.window import CommandKey, DeliveryWindow
+from souverix.v1.command_pb2 import Action
 
 #: Maximum number of unanswered commands per node. Lower than the agent's queue limit, so that the agent does not reject
 #: commands, but high enough to saturate a satellite link.
@@ -175,7 +176,7 @@ class Deliverer:
         rewound_ms: When the event log restarted after a rollback, or None if it was never rolled back. Older commands
             may have lost their dispatch records.
         random_fraction: Returns a random number in [0, 1), for jitter.
-        accepts_action: Given a domain, a node and an action kind, returns whether the node accepts such a command.
+        accepts_action: Given a domain, a node and an action, returns whether the node accepts such a command.
         is_returning: Returns whether a node is connected, but locked until its backlog is reconciled.
         may_change: Returns whether constraints, freezes and redundancy groups allow a command to change a node.
         find_blocking_group: Returns the name of the redundancy group that holds a command back, or an empty string.
@@ -188,7 +189,7 @@ class Deliverer:
         fencing_token: int,
         rewound_ms: int | None,
         random_fraction: Callable[[], float],
-        accepts_action: Callable[[str, str, str], bool] = lambda domain, node, action: True,
+        accepts_action: Callable[[str, str, Action], bool] = lambda domain, node, action: True,
         is_returning: Callable[[str], bool] = lambda node: False,
         may_change: Callable[[CommandForNodes, str], bool] = lambda command, node: True,
         find_blocking_group: Callable[[CommandForNodes, str], str] = lambda command, node: "",
@@ -440,8 +441,7 @@ class Deliverer:
     def _is_blocked(self, open_delivery: _OpenDelivery) -> bool:
         """Returns whether the node's lifecycle state forbids new commands of this kind."""
         target = open_delivery.delivery.target
-        action = open_delivery.command.action.WhichOneof("action") or ""
-        return not self._accepts_action(target.domain, target.node, action)
+        return not self._accepts_action(target.domain, target.node, open_delivery.command.action)
 
     # Bookkeeping.
 

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from google.protobuf.struct_pb2 import Struct
 
 from souverix.state_machine import Transition, Transitions
+from souverix.v1.script_pb2 import ScriptResult
 
 #: Reason code for a delivery that a constraint, freeze or redundancy group blocks, or that expired while blocked.
 MUST_NOT_CHANGE: Final = "NODE_MUST_NOT_CHANGE"
@@ -137,6 +138,7 @@ class CommandAnswer:
     state: DeliveryState
     output: Struct | None = None
     error_message: str = ""
+    script_result: ScriptResult | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,10 +5,12 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping
 
+from controller.fleet.commands.script_results import choose_result_limit
 from controller.fleet.state_view import timestamp
 from federation.errors import InvalidWrite
 from federation.writes.proposal import MAX_EVENT_BYTES
 from souverix.internal.v1 import records_pb2
+from souverix.scripts import check_request
 from souverix.v1 import command_pb2
 
 #: Maximum size of an action. Every target stores the action in its ledger, and may be behind a very slow link.
@@ -86,6 +88,7 @@ def build_command_records(
             reason=request.reason,
             traceparent=traceparent,
             override_constraints=request.override_constraints,
+            max_result_bytes=choose_result_limit(target_count) if request.action.HasField("run_script") else 0,
         )
         for domain, nodes in nodes_by_domain.items()
     }
@@ -111,8 +114,17 @@ def check_action(action: command_pb2.Action) -> None:
         raise InvalidWrite(f"action is too large: {action.ByteSize()} bytes (limit {MAX_ACTION_BYTES})")
     if len(action.ping.payload.encode()) > MAX_PING_BYTES:
         raise InvalidWrite(f"action.ping.payload is longer than {MAX_PING_BYTES} bytes")
-    if kind == "run_script" and not action.run_script.script:
+    if kind == "run_script":
+        _check_script(action.run_script)
+
+
+def _check_script(request: command_pb2.RunScript) -> None:
+    if not request.script:
         raise InvalidWrite("action.run_script.script is required")
+    try:
+        check_request(request.script, request.parameters)
+    except ValueError as error:
+        raise InvalidWrite(f"action.run_script: {error}") from error
 
 
 def _resolve_ttl_ms(request: command_pb2.IssueCommandRequest, wait_ms: int) -> int:

@@ -17,6 +17,7 @@ from controller.fleet.commands.delivery import (
     DeliveryTarget,
     Semantics,
 )
+from controller.fleet.commands.script_results import clamp_result_limit
 from controller.fleet.state_view import StateView, get_subject_domains, is_retired, optional_ms, set_time, timestamp
 from federation.events.aspects import COMMAND, COMMAND_CANCEL, DELIVERY
 from federation.events.clock import hlc_to_ms
@@ -59,6 +60,8 @@ class CommandForNodes:
     job: str = ""
     #: False if the command has options from a later release, without which it could do something else.
     is_supported: bool = True
+    #: Maximum size of a script's result; 0 for other actions.
+    max_result_bytes: int = 0
 
     @property
     def needs_permission(self) -> bool:
@@ -74,7 +77,8 @@ class CommandForNodes:
 
 def changes_node(action: command_pb2.Action) -> bool:
     """Returns whether an action may modify the node. Any action that is not known to be read-only may do so."""
-    return action.WhichOneof("action") not in ("ping", "refresh_inventory", "collect_logs")
+    is_read_only = action.WhichOneof("action") in ("ping", "refresh_inventory", "collect_logs")
+    return not (is_read_only or action.run_script.read_only)
 
 
 def get_command_subject(command_id: str) -> str:
@@ -106,6 +110,7 @@ def command_from_record(domain: str, record: records_pb2.CommandRecord, timestam
         record.override_domain if record.override_constraints else None,
         record.job,
         is_understood(record),
+        clamp_result_limit(record.max_result_bytes) if record.action.HasField("run_script") else 0,
     )
 
 
@@ -128,6 +133,8 @@ def delivery_to_message(delivery: Delivery) -> command_pb2.Delivery:
         message.error_message = delivery.answer.error_message
         if delivery.answer.output is not None:
             message.output.CopyFrom(delivery.answer.output)
+        if delivery.answer.script_result is not None:
+            message.script_result.CopyFrom(delivery.answer.script_result)
     return message
 
 
@@ -140,7 +147,8 @@ def delivery_from_message(domain: str, message: command_pb2.Delivery) -> Deliver
     answer = None
     if message.late_result or (not message.reason and state in TERMINAL_STATES):
         output = message.output if message.HasField("output") else None
-        answer = CommandAnswer(state, output, message.error_message)
+        script_result = message.script_result if message.HasField("script_result") else None
+        answer = CommandAnswer(state, output, message.error_message, script_result)
     return Delivery(
         DeliveryTarget(domain, message.command_id, message.node),
         state,
@@ -167,7 +175,11 @@ def answer_from_result(result: nodelink_pb2.CommandResult) -> CommandAnswer | No
         return CommandAnswer(state, None, error or OUTPUT_DROPPED)
     if output is not None:
         remove_invalid(output)
-    return CommandAnswer(state, output, error)
+    script_result = result.script_result if result.HasField("script_result") else None
+    if script_result is not None:
+        remove_invalid(script_result)
+        script_result.output_withheld = False
+    return CommandAnswer(state, output, error, script_result)
 
 
 def wire_name(state: DeliveryState) -> str:

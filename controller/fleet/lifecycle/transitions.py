@@ -21,7 +21,7 @@ from controller.fleet.lifecycle.stages import (
 from controller.fleet.lifecycle.updates import display_lifecycle, failed_updates
 from controller.fleet.state_view import timestamp
 from federation.errors import InvalidWrite, WrongState
-from souverix.v1 import lifecycle_pb2, node_pb2, supply_chain_pb2
+from souverix.v1 import command_pb2, lifecycle_pb2, node_pb2, supply_chain_pb2
 
 _Trigger = LifecycleTrigger
 
@@ -52,9 +52,6 @@ CHECKLIST: Final[tuple[lifecycle_pb2.DecommissionStep, ...]] = (
 )
 
 _WIPED: Final = lifecycle_pb2.DECOMMISSION_STEP_WIPED
-
-#: The read-only command actions that an isolated node still accepts.
-ALLOWED_IN_ISOLATION: Final = frozenset({"ping", "refresh_inventory"})
 
 #: Transitions that end a quarantine. After a hardware replacement, the node must be enrolled and activated again.
 _ENDS_QUARANTINE: Final = frozenset({_Trigger.RELEASE_FROM_QUARANTINE, _Trigger.REPLACE_HARDWARE})
@@ -150,11 +147,18 @@ def end_expired_maintenance(
     return apply_transition(lifecycle, TransitionRequest(_Trigger.LEAVE_MAINTENANCE, reason), now_ms)
 
 
-def accepts_command(recorded: lifecycle_pb2.LifecycleState | None, action: str) -> bool:
-    """Returns whether a node's stage allows a new command of type `action`, such as "ping"."""
-    if action == "apply_desired_state":
-        return accepts_desired_state(recorded)
-    return get_lifecycle_stage(recorded) not in ISOLATED or action in ALLOWED_IN_ISOLATION
+def accepts_command(recorded: lifecycle_pb2.LifecycleState | None, action: command_pb2.Action) -> bool:
+    """Returns whether a node's stage allows a new command with `action`."""
+    return get_lifecycle_stage(recorded) not in get_rejecting_stages(action)
+
+
+def get_rejecting_stages(action: command_pb2.Action) -> frozenset[LifecycleStage]:
+    """Returns the stages in which a node gets no new command with `action`."""
+    if action.HasField("apply_desired_state"):
+        return COMMAND_ONLY_STAGES
+    # Collecting logs is also read-only, but an isolated node cannot upload the archive.
+    is_diagnostic = action.WhichOneof("action") in ("ping", "refresh_inventory") or action.run_script.read_only
+    return frozenset() if is_diagnostic else ISOLATED
 
 
 def accepts_desired_state(lifecycle: lifecycle_pb2.LifecycleState | None) -> bool:

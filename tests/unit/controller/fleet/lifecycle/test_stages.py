@@ -12,8 +12,9 @@ from controller.fleet.lifecycle.stages import (
     LifecycleTrigger,
     get_lifecycle_stage,
 )
-from controller.fleet.lifecycle.transitions import ALLOWED_IN_ISOLATION, accepts_command
+from controller.fleet.lifecycle.transitions import accepts_command
 from souverix.v1 import lifecycle_pb2
+from souverix.v1.command_pb2 import Action
 
 S, T = LifecycleStage, LifecycleTrigger
 
@@ -88,6 +89,8 @@ def test_unrecognized_states_default_to_their_phase() -> None:
 @pytest.mark.parametrize("stage", LifecycleStage)
 def test_isolated_nodes_accept_only_read_only_commands(stage: LifecycleStage) -> None:
     recorded = lifecycle_pb2.LifecycleState(phase=stage.phase, state=stage.state)
-    assert accepts_command(recorded, "apply_config") == (stage not in ISOLATED)
-    assert accepts_command(recorded, "apply_desired_state") == (stage not in COMMAND_ONLY_STAGES)
-    assert all(accepts_command(recorded, action) for action in ALLOWED_IN_ISOLATION)
+    for change in (Action(restart={}), Action(run_script={"script": "clean"})):
+        assert accepts_command(recorded, change) == (stage not in ISOLATED)
+    assert accepts_command(recorded, Action(apply_desired_state={})) == (stage not in COMMAND_ONLY_STAGES)
+    for diagnostic in (Action(ping={}), Action(refresh_inventory={}), Action(run_script={"read_only": True})):
+        assert accepts_command(recorded, diagnostic)
