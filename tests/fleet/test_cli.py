@@ -88,11 +88,11 @@ def test_command_results_observations_and_blobs_are_shown_at_the_root(fleet: Fle
     assert "SUCCEEDED" in pinged
     assert "payload=hello" in pinged
     ctl("command refresh-inventory --domain region --subtree --wait")
-    applied = ctl("command apply-config edge-1 --config app:log=debug --at-most-once --wait -o json")
-    [delivery] = applied.json["deliveries"]
+    refreshed = ctl("command refresh-inventory edge-1 --at-most-once --wait -o json")
+    [delivery] = refreshed.json["deliveries"]
     assert delivery["state"] == "DELIVERY_STATE_SUCCEEDED"
-    assert delivery["output"]["components"]["app"]["config_hash"].startswith("sha256:")
-    assert {"apply-config", "AT_MOST_ONCE"} <= set(ctl("get commands").out.split())
+    assert delivery["output"]["hostname"] == "edge-1"
+    assert {"refresh-inventory", "AT_MOST_ONCE"} <= set(ctl("get commands").out.split())
 
     assert "inventory" in ctl("get observations edge-1").out
     file = fleet.directory / "packages.json"

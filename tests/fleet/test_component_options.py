@@ -66,7 +66,8 @@ def test_component_name_is_optional_when_unambiguous(fleet: Fleet) -> None:
     ctl("create policy global/base --version 2 --node-tag sip")
     ctl("set policy global/base --config proxy=sip:host")
     ctl("set desired-state db --version 3")
-    ctl("command apply-config db --config port=1 --wait")
+    ctl("set desired-state db --config port=1")
+    fleet.advance(seconds=3)
 
     assert components(fleet) == {"sip": {"targetVersion": "2", "configuration": {"proxy": "sip:host"}}}
     assert {"db=3", "db=1", "sip=2", "sip=1"} <= set(ctl("get nodes -o wide").out.split())

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from souverix.cli.exit_codes import ExitCode
-from souverix.v1 import command_pb2, domain_pb2, drift_pb2, node_pb2
+from souverix.v1 import domain_pb2, drift_pb2, node_pb2
 from tests.fleet.fleet import Controller, Fleet
+from tests.fleet.node_config import config_file
 
 
 @pytest.fixture
@@ -20,6 +21,12 @@ def zone(fleet: Fleet) -> Controller:
     zone.ctl("create node silent-1")
     fleet.add_node("edge-1", zone, settings={"software_version": "1.4.7"})
     return zone
+
+
+def edit_by_hand(fleet: Fleet, document: dict[str, Any]) -> None:
+    [node] = (host for host in fleet.hosts if host.name == "edge-1")
+    config_file(node).write_text(json.dumps(document))
+    fleet.root.ctl("command refresh-inventory edge-1")
 
 
 def zone_drift(controller: Controller) -> Any:
@@ -35,7 +42,7 @@ def test_configuration_drift_is_reported_waived_and_fixed(fleet: Fleet, zone: Co
 
     root.ctl("create policy global/base --policy-version v1 --config app:stir.mode=hard --config app:rate.max=2000")
     fleet.advance(seconds=3)
-    root.ctl("command apply-config edge-1 --config app:stir.mode=soft --config app:rate.max=1")
+    edit_by_hand(fleet, {"stir": {"mode": "soft"}, "rate": {"max": 1}})
     fleet.advance(seconds=60)
     drift = zone.node("edge-1").drift
     assert drift.state == drift_pb2.DRIFT_STATE_DRIFTING
@@ -66,10 +73,7 @@ def test_configuration_drift_is_reported_waived_and_fixed(fleet: Fleet, zone: Co
     zone.ctl("delete waiver edge-1 components.app.configuration.stir", code=ExitCode.NOT_FOUND)
 
     # A number written as a string and an additional null field are not drift.
-    equivalent: dict[str, Any] = {"stir": {"mode": "hard", "url": None}, "rate": {"max": "2000"}}
-    request = command_pb2.IssueCommandRequest(targets={"nodes": ["edge-1"]})
-    request.action.apply_config.components["app"].document.update(equivalent)
-    root.api.IssueCommand(request)
+    edit_by_hand(fleet, {"stir": {"mode": "hard", "url": None}, "rate": {"max": "2000"}})
     fleet.advance(seconds=60)
     for controller in (zone, root):
         drift = controller.node("edge-1").drift

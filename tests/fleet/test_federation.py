@@ -97,7 +97,7 @@ def test_the_root_sees_and_commands_the_nodes_of_a_zone(fleet: Fleet) -> None:
 
     for semantics in (command_pb2.DELIVERY_SEMANTICS_AT_MOST_ONCE, command_pb2.DELIVERY_SEMANTICS_AT_LEAST_ONCE):
         request = command_pb2.IssueCommandRequest(targets={"domain": "zone"}, semantics=semantics)
-        request.action.apply_config.components["app"].document.update({"rate_limit": {"max_cps": 2000}})
+        request.action.refresh_inventory.SetInParent()
         command = api.IssueCommand(request).command
         updates = api.WatchDeliveries(command_pb2.WatchDeliveriesRequest(name=command.name), timeout=30)
         states = {update.changed.node: update.changed.state for update in updates if update.HasField("changed")}

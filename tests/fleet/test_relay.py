@@ -14,7 +14,7 @@ def test_nodes_behind_a_relay_are_live_and_run_commands(fleet: Fleet) -> None:
     root, relay = fleet.root, fleet.add_relay("relay-1")
     fleet.add_node("edge-1", relay=relay)
     fleet.add_node("edge-2", relay=relay)
-    root.ctl("command apply-config relay-1 --config app:port=1")  # Makes the relay report its state.
+    root.ctl("command refresh-inventory relay-1")  # Makes the relay report its state.
     fleet.advance(seconds=10)
 
     relays = {node: root.node(node).connectivity.link.relay for node in root.node_ids("mode = LIVE")}

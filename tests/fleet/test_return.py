@@ -87,7 +87,7 @@ def test_a_tampered_backlog_isolates_the_node_and_has_no_effect(fleet: Fleet) ->
     # The isolation outlasts the connection, and allows only read-only commands.
     node.restart()
     root.ctl("command ping edge-1 --wait")
-    change = root.ctl("command apply-config edge-1 --config app:port=1 -o json").json
+    change = root.ctl("command restart edge-1 -o json").json
     fleet.advance(seconds=3)
     assert delivery_of(root, change).reason == "NODE_ISOLATED"
     assert_no_report_was_applied()

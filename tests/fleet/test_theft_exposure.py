@@ -249,18 +249,6 @@ def test_a_replaced_root_exposes_the_secrets_of_every_domain(fleet: Fleet, zone:
     assert not list_items(fleet)
 
 
-def test_a_commands_secret_is_listed(fleet: Fleet, zone: Controller) -> None:
-    write_secret(zone, "create", "zone/local")
-    fleet.add_node("edge", zone)
-    ciphertext = theft.read_ciphertext(zone, "zone/local")
-    zone.ctl("command apply-config edge --config", f"app:password={ciphertext}")
-    fleet.advance(seconds=3)
-
-    theft.revoke(fleet, zone)
-
-    assert "commands/" in fleet.root.ctl("get secrets --exposed").out
-
-
 def test_a_moved_site_exposes_its_former_domains_secrets(fleet: Fleet, zone: Controller) -> None:
     root = fleet.root
     fleet.add_controller("region", level="regional")

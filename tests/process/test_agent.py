@@ -22,7 +22,6 @@ from typing import Any
 
 import grpc
 import pytest
-from google.protobuf import struct_pb2
 from google.protobuf.json_format import MessageToDict, ParseDict
 
 from controller.eventlog.encoding import ChainVerifier
@@ -191,21 +190,18 @@ def test_root_shows_the_hosts_inventory(fleet: Fleet) -> None:
 
 
 def test_applied_configuration_is_persisted_and_reported(fleet: Fleet) -> None:
-    document = struct_pb2.Struct()
+    node = node_pb2.Node(name=f"nodes/{NODE}")
+    document = node.desired_state.components["app"].configuration
     document.update({"log": {"level": "debug"}})
-    action = command_pb2.Action(
-        apply_config=command_pb2.ApplyConfig(components={"app": command_pb2.ApplyComponent(document=document)})
-    )
-    delivery = fleet.wait_for(fleet.issue(action=action), State.DELIVERY_STATE_SUCCEEDED)
-    kept = fleet.federation.directory / f"agent-{NODE}" / "config" / "app.json"
-    assert json.loads(kept.read_text()) == {"log": {"level": "debug"}}
+    fleet.root.stub.UpdateNode(node_pb2.UpdateNodeRequest(node=node), timeout=DEADLINE_S, metadata=PRINCIPAL)
 
     def is_reported() -> bool:
         twin = fleet.node()
-        config_hash = MessageToDict(delivery.output)["components"]["app"]["config_hash"]
-        return twin is not None and config_hash in str(twin.actual_state)
+        return twin is not None and document in [state.configuration for state in twin.actual_state.components]
 
-    wait_until(is_reported, "the configuration's hash at the top")
+    wait_until(is_reported, "the configuration at the root")
+    kept = fleet.federation.directory / f"agent-{NODE}" / "config" / "app.json"
+    assert json.loads(kept.read_text()) == {"log": {"level": "debug"}}
 
 
 def test_offline_reports_arrive_once_and_in_order(fleet: Fleet) -> None:

@@ -92,7 +92,6 @@ def test_node_writes_the_previewed_files_and_follows_label_changes(site: AgentSi
         ("create policy site/bad", {"a": "{% if %}"}, "a, line 1"),
         ("set desired-state one", {"../a": ""}, "relative path"),
         ("set policy site/web", ["a"], "must be an object"),
-        ("command apply-config one", {"a": "{{ values.b }}"}, "values.b is missing"),
     ):
         declared.write_text(json.dumps({"souverix/files": files}))
         assert cause in ctl.run(*command.split(), "--config-file", str(declared)).err

@@ -51,8 +51,8 @@ start_timeout_s = 2
             assert json.loads(config.read_text()) == {"password": password, "own": OWN, "note": PUBLIC}
             ctl("wait", "node", "gw", "--for", "drift.state=IN_SPEC")
 
-        wrong = ("command", "apply-config", "--domain", ROOT, secret("password", WRONG))
-        failed = ctl(*wrong, "--wait", "-o", "json", code=1).out
+        ctl("set", "policy", "global/base", secret("password", WRONG))
+        failed = ctl("command", "apply-desired", "gw", "--wait", "-o", "json", code=1).out
         assert "ROLLED_BACK" in failed.upper()
         assert "[secret]" in failed
         assert json.loads(config.read_text())["password"] == CURRENT

@@ -12,11 +12,12 @@ SUCCESS = "ok"
 
 @click.command(options_metavar="", context_settings={"help_option_names": ["-h", "--help"]})
 @click.argument("path", metavar="")
-@click.argument("action", type=click.Choice(["partition", "heal", "failover", "sail"]))
+@click.argument("action", type=click.Choice(["drift", "partition", "heal", "failover", "sail"]))
 def main(path: str, action: str) -> None:
     """Inject a fault into the demo.
 
     \b
+    drift      Edit a node's configuration file, so that it no longer matches its policy.
     partition  Drop the connection between zone-a1 and its region, and wait for the root to notice.
     heal       Restore the connection, and wait for the controllers to sync.
     failover   Kill zone-a1's leader, and wait for a standby to take over.

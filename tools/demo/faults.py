@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import socketserver
 import threading
 import time
@@ -10,11 +11,22 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from souverix.client import ClientError
-from souverix.v1 import domain_pb2
+from souverix.v1 import command_pb2, domain_pb2
 from tools.demo.fault_client import SUCCESS
-from tools.demo.federation import LEASE_TTL_S, REGION, ROOT, ZONE, Demo
+from tools.demo.federation import LEASE_TTL_S, REGION, ROOT, SIMULATED, ZONE, Demo
 from tools.demo.ferries import LEG_S, VOYAGE
+from tools.demo.nodes import simulated_node_names
 from tools.lab.waiting import wait_until
+
+
+def drift(demo: Demo) -> Iterator[str]:
+    """Edits the configuration file of the zone's first radio, and has the node report at once."""
+    node = simulated_node_names(ZONE, SIMULATED[ZONE])[0]
+    file = demo.agent_directory / ZONE / "nodes" / node / "config" / "app.json"
+    file.write_text(json.dumps({"channel": 11, "power": 5}))
+    with demo.federation.client(ZONE) as client:
+        client.call(command_pb2.IssueCommandRequest(targets={"nodes": [node]}, action={"refresh_inventory": {}}))
+    yield f"Edited the configuration file of {node}."
 
 
 def partition(demo: Demo) -> Iterator[str]:
@@ -58,7 +70,7 @@ def sail(demo: Demo) -> Iterator[str]:
     yield f"The ferries are at sea. A voyage takes {len(VOYAGE) * LEG_S / 60:.0f} minutes."
 
 
-ACTIONS = {"partition": partition, "heal": heal, "failover": failover, "sail": sail}
+ACTIONS = {"drift": drift, "partition": partition, "heal": heal, "failover": failover, "sail": sail}
 
 
 @contextlib.contextmanager

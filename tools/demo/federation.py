@@ -72,6 +72,11 @@ class Demo:
         return self.federation.plan(ROOT).log == "etcd"
 
     @property
+    def agent_directory(self) -> Path:
+        """The directory with the settings and the state of the demo's agents."""
+        return self.federation.directory / "nodes"
+
+    @property
     def stick(self) -> Path:
         """The directory that stands in for a USB stick."""
         return self.federation.directory / "stick"
@@ -108,7 +113,7 @@ class Demo:
 
     def start_agents(self) -> None:
         """Starts the agents of all nodes. Only `HOST_NODE` has a process of its own."""
-        federation, directory = self.federation, self.federation.directory / "nodes"
+        federation, directory = self.federation, self.agent_directory
         directory.mkdir()
 
         def configure(zone: str, name: str, kind: Kind, **settings: object) -> None:

@@ -138,4 +138,6 @@ _FLAG_RESOLVERS: Final[dict[Aspect, FlagResolver]] = {
     aspects.ENDORSEMENT_KEY: lambda change: () if change.new is None else POLICIES,
     aspects.TPM_MANUFACTURER: lambda change: () if change.new is None else POLICIES,
     aspects.JOIN_TOKEN: _flags_for_join_token,
+    # Like a command, a job changes no desired state. Its default flag only routes it to the master-of-record.
+    aspects.JOB: lambda change: (),
 }

@@ -208,10 +208,7 @@ def _nested(levels: int) -> struct_pb2.Struct:
         ("IssueCommand", _issue(targets=command_pb2.Targets(nodes=["../x"]))),
         ("IssueCommand", _issue(targets=command_pb2.Targets(nodes=["no-such-node"]))),
         ("IssueCommand", _issue(action=command_pb2.Action(ping=command_pb2.Ping(payload="x" * 70_000)))),
-        (
-            "IssueCommand",
-            _issue(action=command_pb2.Action(apply_config={"components": {"app": {"document": _document(70_000)}}})),
-        ),
+        ("IssueCommand", _issue(action=command_pb2.Action(restart={"component": "x" * 70_000}))),
         (
             "CreatePolicy",
             policy_pb2.CreatePolicyRequest(

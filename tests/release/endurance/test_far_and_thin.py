@@ -253,10 +253,10 @@ def configure_node(site: SlowLinkFederation, node: str, link: str) -> None:
     document = {"noise": random_text(CONFIGURATION_BYTES * 3 // 4)}
     path = site.federation.directory / f"{node}.json"
     path.write_text(json.dumps(document))
-    with site.transfer(link, "reply_bytes", CONFIGURATION_BYTES):
-        site.ctl(ZONE)("command", "apply-config", node, "--config-file", str(path), "--wait")
     stored = site.federation.directory / f"gateway-{node}" / "config.json"
-    assert json.loads(stored.read_text()) == document
+    with site.transfer(link, "reply_bytes", CONFIGURATION_BYTES):
+        site.ctl(ZONE)("set", "desired-state", node, "--config-file", str(path))
+        wait_until(lambda: stored.exists() and json.loads(stored.read_text()) == document, "the file", PATIENCE_S)
 
 
 def work_as_a_site(site: SlowLinkFederation) -> None:

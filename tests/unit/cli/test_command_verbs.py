@@ -53,8 +53,8 @@ async def test_a_command_carries_targets_semantics_and_ttl(serve: Serve, control
     address = await serve(controller)
     by_name = await ctl("command", "ping", "n1", "nodes/n2", "--text", "hi", "--server", address)
     by_domain = await ctl(
-        "command", "apply-config", "--domain", "a", "--subtree", "--at-most-once", "--ttl", "3.75h",
-        "--config", "app:log.level=debug", "--yes", "--server", address,
+        "command", "restart", "--domain", "a", "--subtree", "--at-most-once", "--ttl", "3.75h",
+        "--component", "app", "--yes", "--server", address,
     )  # fmt: skip
     assert by_name.exit_code == by_domain.exit_code == ExitCode.OK
     assert "command c1 issued to 2 nodes" in by_name.out
@@ -66,7 +66,7 @@ async def test_a_command_carries_targets_semantics_and_ttl(serve: Serve, control
     assert (second.targets.domain, second.targets.include_subtree) == ("a", True)
     assert second.semantics == command_pb2.DELIVERY_SEMANTICS_AT_MOST_ONCE
     assert second.ttl.seconds == 13500
-    assert second.action.apply_config.components["app"].document["log"]["level"] == "debug"
+    assert second.action.restart.component == "app"
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,6 @@ async def test_a_command_carries_targets_semantics_and_ttl(serve: Serve, control
         ("ping", "n1", "--subtree"),
         ("ping", "n1", "--ttl", "soon"),
         ("ping", "n1", "--wait", "--wait-timeout", "5"),
-        ("apply-config", "n1"),
     ],
 )
 async def test_invalid_commands_are_not_sent(

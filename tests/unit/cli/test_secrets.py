@@ -74,28 +74,22 @@ async def test_a_marked_value_in_a_document_is_encrypted(
     secret = "0123456776543210"
     (tmp_path / "n1.yaml").write_text(f"users: [{{name: a, key: !secret {secret}}}]\n")
     given = ("--config-file", str(tmp_path / "n1.yaml"), "--server", await serve(controller_with_node))
-    for command in (("set", "desired-state"), ("command", "apply-config")):
-        result = await ctl(*command, "n1", *given)
-        assert result.exit_code == ExitCode.OK, result.err
+    result = await ctl("set", "desired-state", "n1", *given)
+    assert result.exit_code == ExitCode.OK, result.err
     [declared] = controller_with_node.requests(node_pb2.UpdateNodeRequest)
-    [issued] = controller_with_node.requests(command_pb2.IssueCommandRequest)
-    for sent in (
-        declared.node.desired_state.components["app"].configuration,
-        issued.action.apply_config.components["app"].document
-    ):  # fmt: skip
-        assert secret not in str(sent)
-        assert in_clear(sent) == {"users": [{"name": "a", "key": secret}]}
+    sent = declared.node.desired_state.components["app"].configuration
+    assert secret not in str(sent)
+    assert in_clear(sent) == {"users": [{"name": "a", "key": secret}]}
 
 
-async def test_secret_for_multiple_nodes_is_rejected_with_a_hint(
+async def test_secret_in_a_job_is_rejected_with_a_hint(
     serve: Serve, controller_with_node: ScriptedController, tmp_path: Path
 ) -> None:
-    (tmp_path / "all.yaml").write_text("password: !secret correct horse\n")
-    given = ("--config-file", str(tmp_path / "all.yaml"), "--server", await serve(controller_with_node))
-    result = await ctl("command", "apply-config", "n1", "n2", *given)
+    (tmp_path / "all.yaml").write_text("action: {runScript: {parameters: {key: !secret correct horse}}}\n")
+    given = ("-f", str(tmp_path / "all.yaml"), "--server", await serve(controller_with_node))
+    result = await ctl("create", "job", "a/j", *given)
     assert result.exit_code == ExitCode.USAGE
-    assert "no single target node or domain" in result.err
-    assert "set desired-state NODE" in result.err
+    assert "only configuration values can be secret" in result.err
     assert "correct horse" not in result.err
     assert controller_with_node.calls == []
 

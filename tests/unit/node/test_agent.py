@@ -8,7 +8,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from google.protobuf.json_format import MessageToDict
 from google.protobuf.struct_pb2 import Struct
 
 from souverix.agent.v1 import action_pb2, nodelink_pb2
@@ -68,13 +67,10 @@ async def test_agent_uploads_the_package_list_on_request(tmp_path: Path) -> None
 
 
 async def test_agent_executes_each_action(tmp_path: Path) -> None:
-    document = Struct()
-    document.update({"mode": "strict", "limits": [1, 2.5]})
     async with serve_controller(ScriptedController()) as controller, running_agent(tmp_path, controller.address):
         await until(lambda: len(controller.reports) == 2 and NODE in controller.open_streams)
         actions: dict[str, dict[str, Any]] = {
             "look": {"refresh_inventory": command_pb2.RefreshInventory()},
-            "apply": {"apply_config": config_only_spec(document)},
             "ping": {"ping": command_pb2.Ping(payload="täst")},
             "new": {},
         }
@@ -83,22 +79,15 @@ async def test_agent_executes_each_action(tmp_path: Path) -> None:
             if command_id == "new":
                 frame.ClearField("action")
             await controller.send(NODE, command=frame)
-        await until(lambda: len(controller.results) == 4 and len(controller.reports) == 7)
+        await until(lambda: len(controller.results) == 3 and len(controller.reports) >= 4)
     reports = [report for report in controller.reports if not report.HasField("local_event")]
     results = {result.command_id: result for result in controller.results}
-    assert [results[name].state for name in ("look", "apply", "ping")] == [SUCCEEDED] * 3
+    assert [results[name].state for name in ("look", "ping")] == [SUCCEEDED] * 2
     assert results["new"].state == command_pb2.DELIVERY_STATE_REJECTED
     assert results["ping"].output["payload"] == "täst"
     assert results["look"].output["hostname"] == NODE
     assert reports[2].HasField("inventory")
     assert reports[3].HasField("actual_state")
-    applied = reports[4].actual_state
-    assert app_state(applied).configuration == document
-    output = MessageToDict(results["apply"].output)
-    assert output["components"] == {"app": {"config_hash": app_state(applied).config_hash}}
-    # No frame of the link says which policy a document came from, so none is claimed.
-    assert (applied.policy, applied.policy_version) == ("", "")
-    assert (tmp_path / "config/app.json").read_text() == '{"limits":[1,2.5],"mode":"strict"}'
 
 
 async def test_a_repeated_command_is_answered_from_the_ledger(tmp_path: Path) -> None:
@@ -258,10 +247,8 @@ async def test_keeps_its_configuration_when_no_controller_answers(tmp_path: Path
     controller = ScriptedController()
     async with serve_controller(controller), running_agent(tmp_path, controller.address):
         await until(lambda: NODE in controller.open_streams)
-        action = config_only_spec(document)
-        frame = command_frame("c", expire_us=in_a_minute_us(), apply_config=action)
-        await controller.send(NODE, command=frame)
-        await until(lambda: controller.results)
+        await controller.send(NODE, desired_state=config_only_spec(document))
+        await until((tmp_path / "config/app.json").exists)
     async with running_agent(tmp_path, controller.address, max_report_age_s=0.001) as kept:
         # Earlier reports may still be pending.
         await until(lambda: app_state(last_state(kept)).config_hash)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import time
 from functools import partial
 from pathlib import Path
@@ -13,13 +12,11 @@ import pytest
 from souverix.agent.v1 import action_pb2
 from souverix.formats.oci import Image
 from souverix.node.errors import UpdateFailed
-from souverix.node.storage.declared_values import MAX_CONFIG_HASHES
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY
 from souverix.node.updates.records import ComponentRecord, Measurement, Target, Update, write_record
 from souverix.node.updates.states import UpdateState
 from souverix.node.work.applier import MAX_IDLE_S, MAX_REPAIR_S, Applier
 from souverix.node.work.payloads import fetch
-from souverix.node.work.reporter import MAX_STATE_BYTES
 from souverix.payloads.errors import (
     InsufficientSpace,
     PayloadError,
@@ -271,76 +268,6 @@ async def test_the_policy_is_reported_while_all_components_match_it(tmp_path: Pa
 
 
 async def test_a_node_with_updaters_does_not_store_a_misspelled_component(tmp_path: Path) -> None:
-    with pytest.raises(UpdateFailed, match="no updater for gatewya"):
-        await Node(tmp_path).applier.apply(config_only_spec({"a": 1}, "gatewya"), "c1")
-
-
-async def test_a_declared_version_is_remembered_after_it_is_withdrawn(tmp_path: Path) -> None:
-    node = Node(tmp_path, "image")
-
-    await node.deliver(gateway_config("2", ""))
-    await node.deliver(config_only_spec({"a": 1}, "gateway"))
-
-    assert [component.version_was_declared for component in node.report().components] == [True, False]
-
-
-async def test_only_a_configuration_from_the_desired_state_counts_as_declared(tmp_path: Path) -> None:
     node = Node(tmp_path)
-
-    def is_declared(config: str) -> bool:
-        return node.report(gateway=Measurement(config=config)).components[0].configuration_was_declared
-
-    await node.deliver(config_only_spec({"a": 1}, "gateway"))
-    assert not is_declared('{"from":"image"}')
-    assert is_declared('{"a":1}')
-
-    for number in range(MAX_CONFIG_HASHES):
-        await node.deliver(config_only_spec({"fails": number}, "gateway"))
-    assert is_declared('{"a":1}')
-
-
-def test_an_oversized_report_loses_only_the_largest_configuration(tmp_path: Path) -> None:
-    large = Measurement(config=json.dumps({"text": "x" * MAX_STATE_BYTES}))
-
-    db, gateway = Node(tmp_path, "db").report(db=Measurement(config='{"a":1}'), gateway=large).components
-
-    assert dict(db.configuration) == {"a": 1}
-    assert gateway.config_hash
-    assert not gateway.HasField("configuration")
-
-
-@pytest.mark.usefixtures("clock")
-@pytest.mark.parametrize(
-    ("health", "attempt", "is_restarted"),
-    [("failed", "", True), ("failed", "a1", False), ("degraded", "", False), ("ok", "", False)],
-)
-async def test_apply_desired_does_not_succeed_while_a_component_is_down(
-    tmp_path: Path, health: str, attempt: str, is_restarted: bool
-) -> None:
-    node, request = Node(tmp_path), gateway_config("1", "")
-    request.terms.attempt = attempt
-
-    def answer(*history: Update) -> None:
-        record = ComponentRecord(
-            measured=Measurement(version="1", health=health),
-            compared_with=node.components.target("gateway").key,
-            history=history,
-        )
-        write_record(tmp_path / COMPONENTS_DIRECTORY / "gateway", record)
-
-    await node.deliver(request)
-    answer()
-    async with node.running():
-        applying = asyncio.create_task(node.applier.repair(["gateway"], "c1"))
-        await until(lambda: node.components.target("gateway").repair == "c1")
-        answer()
-        await until(lambda: applying.done() or node.components.target("gateway").is_restart)
-        target = node.components.target("gateway")
-        assert target.is_restart is is_restarted
-        if is_restarted:
-            stuck = UpdateState.STUCK
-            answer(Update(target=target, previous=Target(), state=stuck, reason="exited"))
-            with pytest.raises(UpdateFailed, match="gateway: STUCK: exited"):
-                await applying
-        else:
-            await applying
+    await node.deliver(config_only_spec({"a": 1}, "gatewya"))
+    assert node.applier.reporter.configuration.names == []

@@ -12,32 +12,18 @@ import pytest
 from souverix.agent.v1 import action_pb2, nodelink_pb2
 from souverix.diagnosis.logs import MAX_LOG_BYTES
 from souverix.node.errors import CommandRejected, DiskUnwritable, StateUnavailable
-from souverix.node.storage.configuration import MAX_DOCUMENT_BYTES
 from souverix.node.storage.ledger import MAX_UNFINISHED_COMMANDS
 from souverix.node.work import commands as commands_module
 from souverix.node.work.actions import MAX_PING_BYTES
 from souverix.node.work.collected_logs import CollectedLogs
 from souverix.v1 import command_pb2, lifecycle_pb2
-from tests.support.builders.components import app_state
 from tests.support.clock import Clock
-from tests.unit.node.agent_fixtures import NOW_US, command_frame, config_only_spec
+from tests.unit.node.agent_fixtures import NOW_US, command_frame
 from tests.unit.node.command_harness import CommandHarness
 from tests.unit.node.command_harness import harness as harness
 from tools.lab.waiting import until
 
 REJECTED = command_pb2.DELIVERY_STATE_REJECTED
-
-
-def apply(document: dict[str, Any] | None, name: str = "app") -> nodelink_pb2.CommandFrame:
-    action = action_pb2.ResolvedConfig() if document is None else config_only_spec(document, name)
-    return command_frame("c", apply_config=action)
-
-
-def nested(depth: int) -> dict[str, Any]:
-    document: dict[str, Any] = {}
-    for _ in range(depth - 1):
-        document = {"in": document}
-    return document
 
 
 async def test_command_runs_on_a_node_whose_clock_is_a_year_ahead(harness: CommandHarness) -> None:
@@ -51,17 +37,10 @@ async def test_command_runs_on_a_node_whose_clock_is_a_year_ahead(harness: Comma
 @pytest.mark.parametrize(
     ("frame", "error"),
     [
-        (apply(None), "needs a document"),
-        (apply({}, name="../passwd"), "'../passwd' is not a valid component name"),
-        (apply({}, name=".hidden"), "is not a valid component name"),
-        (apply({"a": float("nan")}), "nan is not representable"),
-        (apply({"a": "x" * MAX_DOCUMENT_BYTES}), "split it"),
-        (apply(nested(17)), "nested deeper"),
         (command_frame("c", ping=command_pb2.Ping(payload="x" * (MAX_PING_BYTES + 1))), "1024 bytes"),
-        (command_frame("c", apply_config=action_pb2.ResolvedConfig(policy="x" * 129)), "at most 128 bytes"),
         (command_frame("c", expire_us=0, left_us=0), "requires a valid send_time"),
     ],
-    ids=["no-document", "path", "hidden", "nan", "large", "deep", "long-ping", "long-policy", "no-expiry"],
+    ids=["long-ping", "no-expiry"],
 )
 async def test_unsupported_command_is_rejected_with_a_reason(
     harness: CommandHarness, tmp_path: Path, frame: nodelink_pb2.CommandFrame, error: str
@@ -72,43 +51,11 @@ async def test_unsupported_command_is_rejected_with_a_reason(
     assert not (tmp_path / "config").exists()
 
 
-async def test_document_at_the_maximum_depth_is_stored(harness: CommandHarness) -> None:
-    result = await harness.result_of(apply(nested(16)))
-    assert result.state == command_pb2.DELIVERY_STATE_SUCCEEDED, result.error_message
-
-
-async def test_source_policy_stays_active_until_the_document_is_replaced(harness: CommandHarness) -> None:
-    frame = apply({"a": 1})
-    frame.action.apply_config.policy = "base"
-    frame.action.apply_config.policy_version = "v2.1"
-    result = await harness.result_of(frame)
-    assert result.state == command_pb2.DELIVERY_STATE_SUCCEEDED, result.error_message
-    assert (result.output["policy"], result.output["policy_version"]) == ("base", "v2.1")
-    assert harness.reported().policy == "base"
-    assert harness.reported().policy_version == "v2.1"
-
-    only = command_frame("p", apply_config=action_pb2.ResolvedConfig(policy="night"))
-    await harness.result_of(only)
-    assert (harness.reported().policy, harness.reported().policy_version) == ("night", "")
-    assert app_state(harness.reported()).configuration["a"] == 1
-    assert harness.reported().HasField("last_applied_time")
-
-    await harness.result_of(command_frame("d", apply_config=apply({"a": 2}).action.apply_config))
-    assert harness.reported().policy == ""
-
-
 async def test_node_reports_when_no_policy_applies(harness: CommandHarness) -> None:
     action = action_pb2.ResolvedRepair()
     result = await harness.result_of(command_frame("c", apply_desired_state=action))
     assert result.state == REJECTED
     assert "this node has no desired state" in result.error_message
-
-
-async def test_disk_error_fails_the_command(harness: CommandHarness, tmp_path: Path) -> None:
-    (tmp_path / "config").write_text("in the way")
-    result = await harness.result_of(apply({"a": 1}))
-    assert result.state == command_pb2.DELIVERY_STATE_FAILED
-    assert "cannot write" in result.error_message
 
 
 def test_cancel_affects_only_queued_commands(harness: CommandHarness) -> None:
@@ -144,13 +91,6 @@ def test_command_without_a_valid_id_is_skipped(harness: CommandHarness) -> None:
     harness.commands.receive(command_frame(""))
     harness.commands.receive(command_frame("x" * (commands_module.MAX_COMMAND_ID_BYTES + 1)))
     assert harness.ledger.count_unfinished() == 0
-
-
-async def test_a_command_cannot_change_a_version(harness: CommandHarness) -> None:
-    wanted = action_pb2.ResolvedConfig(components={"app": action_pb2.ResolvedComponent(target_version="2.0")})
-    result = await harness.result_of(command_frame("c", apply_config=wanted))
-    assert result.state == REJECTED
-    assert "cannot change a component's version" in result.error_message
 
 
 async def test_slow_step_does_not_block_other_commands(

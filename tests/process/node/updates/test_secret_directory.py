@@ -237,14 +237,14 @@ def test_unresponsive_tpm_does_not_delay_agent_shutdown(box: Box) -> None:
 
     async def run() -> None:
         running = asyncio.create_task(agent.run(stop := asyncio.Event(), print))
-        command = asyncio.create_task(agent.receive_with_retries(request))
+        receiving = asyncio.create_task(agent.receive(request))
         await asyncio.to_thread(asked.wait)
         stop.set()
         await running
-        with pytest.raises(StateUnavailable, match="stopped while waiting for the TPM"):
-            await command
+        receiving.cancel()  # As the applier does when the agent stops.
+        await asyncio.wait([receiving])
 
-    with patch.object(TpmKey, "exchange", silent), patch(f"{ReceivedSecrets.__module__}.STOP_GRACE_S", 0):
+    with patch.object(TpmKey, "exchange", silent):
         asyncio.run(run())
         answers.set()
     assert not box.send(config_json(port=box.encrypted(SECRET)))

@@ -215,13 +215,13 @@ class HostileZone(RuleBasedStateMachine):
         self._try(who, at, "GetNode", name=changed["name"])
 
     @rule(who=writers, at=own_places, overrides=st.booleans())
-    def configure_by_command(self, who: str, at: str, overrides: bool) -> None:
+    def restart_by_command(self, who: str, at: str, overrides: bool) -> None:
         self._try(
             who,
             at,
             "IssueCommand",
             targets={"nodes": ["a1"]},
-            action={"apply_config": {"components": {"app": {"document": {"a": 1}}}}},
+            action={"restart": {"component": "app"}},
             override_constraints="because" if overrides else "",
         )
 
@@ -309,7 +309,7 @@ class HostileZone(RuleBasedStateMachine):
             if policy.id.startswith("guarded-"):
                 assert not policy.current_revision, "a rollout needs no approval any more"
         for command in ask("ListCommands", domain="zone-a", page_size=1000).commands:
-            if self._demand == "a freeze" and command.action.HasField("apply_config"):
+            if self._demand == "a freeze" and command.action.HasField("restart"):
                 assert not command.override_constraints, "a freeze was overridden"
 
     def _sessions_of_others(self) -> list[object]:

@@ -7,7 +7,6 @@ from typing import Any
 
 import grpc
 import pytest
-from google.protobuf.struct_pb2 import Struct
 
 from controller.fleet.commands.issuing import MAX_ACTION_BYTES
 from controller.fleet.commands.messages import UNCONFIRMED_REASON
@@ -64,32 +63,16 @@ async def test_a_command_reaches_the_node_and_its_result_comes_back(controller: 
 async def test_a_client_cannot_send_fields_that_the_controller_resolves(controller: Controller) -> None:
     agent = ScriptedAgent(controller)
     await agent.handshake()
-    forged = action_pb2.ResolvedConfig(
-        terms={"attempt": "forged"},
-        labels={"values": {"site": "forged"}},
-        secrets={"id": "forged"},
-        withheld_secrets={"id": "forged"},
-        components={
-            "modem": action_pb2.ResolvedComponent(
-                document={"port": 5060},
-                target_version="forged",
-                payload_digest="forged",
-                updater="forged",
-                irreversible_versions={"1": "forged"},
-                release={"digest": "forged"},
-            )
-        },
-    )
-    apply = command_pb2.ApplyConfig.FromString(forged.SerializeToString())
+    forged = action_pb2.ResolvedAction(apply_desired_state={"components": ["forged"]})
+    action = command_pb2.Action.FromString(forged.SerializeToString())
 
-    error = await expect_rpc_error(issue_command(controller, "n1", action=command_pb2.Action(apply_config=apply)))
+    error = await expect_rpc_error(issue_command(controller, "n1", action=action))
     assert error.info.reason == "FIELDS_UNKNOWN"
 
-    apply.DiscardUnknownFields()
-    await issue_command(controller, "n1", action=command_pb2.Action(apply_config=apply))
-    received = (await agent.receive("command")).command.action.apply_config
-    assert received.components["modem"].document == forged.components["modem"].document
-    assert b"forged" not in received.SerializeToString()
+    action.DiscardUnknownFields()
+    await issue_command(controller, "n1", action=action)
+    received = (await agent.receive("command")).command.action
+    assert received == action_pb2.ResolvedAction(apply_desired_state={})
 
 
 async def test_a_command_waits_for_its_node(controller: Controller) -> None:
@@ -113,8 +96,7 @@ async def test_a_frozen_node_gets_only_the_change_that_overrides_the_freeze(cont
     await controller.submit(declare)
     agent = ScriptedAgent(controller)
     await agent.handshake()
-    apply = command_pb2.ApplyConfig(components={"app": command_pb2.ApplyComponent(document=Struct())})
-    action = command_pb2.Action(apply_config=apply)
+    action = command_pb2.Action(restart={})
     waiting = await issue_command(controller, "n1", action=action)
     await until(lambda: controller.body(ROOT, f"commands/{waiting.id}/n1", DELIVERY) is not None)
     [delivery] = await list_deliveries(controller, waiting.name)
@@ -248,10 +230,7 @@ async def test_validate_only_checks_and_writes_nothing(controller: Controller) -
 
 async def test_invalid_commands_are_rejected_with_a_reason(controller: Controller) -> None:
     await controller.declare("edge-a1", controller="edge-a1-control")
-    big = command_pb2.Action(
-        apply_config=command_pb2.ApplyConfig(components={"app": command_pb2.ApplyComponent(document=Struct())})
-    )
-    big.apply_config.components["app"].document.update({"x": "y" * MAX_ACTION_BYTES})
+    big = command_pb2.Action(restart={"component": "y" * MAX_ACTION_BYTES})
     bad = grpc.StatusCode.INVALID_ARGUMENT
     for request, expected, cause in (
         (command_request(), bad, "exactly one of nodes or domain"),
@@ -388,10 +367,7 @@ async def test_quarantined_node_accepts_only_read_only_commands(controller: Cont
     await agent.handshake()
     quarantined = lifecycle_pb2.LifecycleState(phase=lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED)
     await controller.submit(lambda p: p.write(ROOT, "nodes/n1", LIFECYCLE, quarantined, principal="user:test"))
-    apply = command_pb2.Action(
-        apply_config=command_pb2.ApplyConfig(components={"app": command_pb2.ApplyComponent(document=Struct())})
-    )
-    rejection = await issue_command(controller, "n1", action=apply)
+    rejection = await issue_command(controller, "n1", action=command_pb2.Action(restart={}))
     delivery = await wait_for_delivery(controller, rejection.name, REJECTED)
     assert delivery.reason == "NODE_ISOLATED"
     ping = await issue_command(controller, "n1")

@@ -10,7 +10,7 @@ from controller.fleet.configuration_drift import compute_configuration_hash
 from federation.events.aspects import ACTUAL_STATE, ATTESTATION_BASELINE
 from souverix.internal.v1 import records_pb2
 from souverix.trust.agent_proofs import extend_register
-from souverix.v1 import artifact_pb2, attestation_pb2, command_pb2, node_pb2
+from souverix.v1 import artifact_pb2, attestation_pb2, node_pb2
 from tests.support.builders.components import app
 from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller
@@ -27,7 +27,6 @@ from tests.unit.controller.nodelink.attestation_steps import (
     request_attestation,
     set_attestation_policy,
 )
-from tests.unit.controller.nodelink.command_steps import issue_command
 from tests.unit.controller.nodelink.drift_steps import declare_version, set_drift_correction, write_records
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, build_report
 from tools.lab.waiting import until
@@ -124,15 +123,15 @@ async def test_manually_installed_desired_version_verifies_once_its_artifact_is_
     assert attestation_state(controller) == VERIFIED
 
 
-async def test_configuration_is_recorded_before_its_command_is_sent(controller: Controller) -> None:
+async def test_configuration_is_recorded_before_it_is_sent(controller: Controller) -> None:
     await set_attestation_policy(controller, "configuration")
     agent = ScriptedAgent(controller)
     await agent.handshake()
     document = Struct()
     document.update({"mode": "strict"})
-    apply = command_pb2.ApplyConfig(components={"app": command_pb2.ApplyComponent(document=document)})
-    await issue_command(controller, "n1", action=command_pb2.Action(apply_config=apply))
-    await agent.receive("command")
+    override = node_pb2.DesiredState(components={"app": {"configuration": document}})
+    await write_records(controller, "nodes/n1", desired_state=override)
+    await agent.receive("desired_state")
     (update,) = baseline(controller).updates
     assert update.config_hash == compute_configuration_hash(document)
     assert [register.register for register in update.measurements.registers] == ["configuration"]

@@ -12,7 +12,7 @@ from controller.nodelink.command_dispatch import Dispatcher
 from controller.nodelink.link import Link
 from controller.nodelink.reports import get_inventory_chunk_digests
 from souverix.agent.v1 import nodelink_pb2
-from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
+from souverix.v1 import connectivity_pb2, node_pb2
 from tests.support.builders.components import app_state
 from tests.unit.controller.agent_controllers import ControllerDirectory
 from tests.unit.controller.nodelink.command_steps import (
@@ -23,7 +23,7 @@ from tests.unit.controller.nodelink.command_steps import (
     list_deliveries,
     wait_for_delivery,
 )
-from tests.unit.controller.nodelink.drift_steps import declare_version, set_drift_correction
+from tests.unit.controller.nodelink.drift_steps import declare_version, set_drift_correction, write_records
 from tests.unit.controller.nodelink.real_agents import record, transfer_leadership
 from tests.unit.node.agent_fixtures import NODE, running_agent
 from tools.lab.waiting import until
@@ -34,7 +34,6 @@ LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 async def test_agent_enrolls_reports_and_runs_commands(tmp_path: Path) -> None:
     document = Struct()
     document.update({"mode": "strict"})
-    apply = command_pb2.Action(apply_config={"components": {"app": {"document": document}}})
     directory = ControllerDirectory(tmp_path / "controller", enrollment="open")
     async with directory.serve() as controller, running_agent(tmp_path / "agent", controller.address):
         await until(lambda: record(controller, "actual_state") is not None)
@@ -47,10 +46,10 @@ async def test_agent_enrolls_reports_and_runs_commands(tmp_path: Path) -> None:
 
         ping = await issue_command(controller, NODE, semantics=AT_MOST_ONCE)
         assert (await wait_for_delivery(controller, ping.name, SUCCEEDED, NODE)).attempts == 1
-        config = await issue_command(controller, NODE, action=apply)
-        await wait_for_delivery(controller, config.name, SUCCEEDED, NODE)
+        assert (await get_command(controller, ping.name)).done
+        override = node_pb2.DesiredState(components={"app": {"configuration": document}})
+        await write_records(controller, f"nodes/{NODE}", desired_state=override)
         await until(lambda: app_state(record(controller, "actual_state")).configuration == document)
-        assert (await get_command(controller, config.name)).done
         await until(lambda: controller.host.node_links.links.get(NODE).rtt_s is not None)  # type: ignore[union-attr]
 
 

@@ -13,7 +13,6 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from google.protobuf.struct_pb2 import Struct
 
 from controller.config.sections import AgentsSection, ConnectivitySection
 from controller.nodelink.reports import get_inventory_chunk_digests
@@ -29,7 +28,7 @@ from souverix.node.relay.store import SCHEMA, RelayStore
 from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.statedir import StateDir, open_database
-from souverix.v1 import command_pb2, connectivity_pb2
+from souverix.v1 import connectivity_pb2, node_pb2
 from tests.support.builders.components import app_state
 from tests.support.fakes.memory_controller import ROOT
 from tests.support.fakes.slow_memory_link import SlowMemoryLink
@@ -37,6 +36,7 @@ from tests.unit.controller import agent_controllers
 from tests.unit.controller.agent_controllers import ControllerDirectory, link_state
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.command_steps import SUCCEEDED, duration, issue_command, list_deliveries
+from tests.unit.controller.nodelink.drift_steps import write_records
 from tests.unit.node.agent_fixtures import agent_settings, state_report
 
 THIN, FAR, FAST = (4_000, 0.6), (32_000, 5.0), (10_000_000, 0.001)
@@ -121,15 +121,18 @@ class SlowLinkHarness:
         raise AssertionError(f"not done after {self.line.calls} calls: {self.modes}")
 
     async def configure(self, node: str, size_bytes: int, cut_every_s: int = 10_000) -> None:
-        document = Struct()
-        document.update({"text": noise(size_bytes, size_bytes)})
-        action = command_pb2.Action(apply_config={"components": {"app": {"document": document}}})
-        command = await issue_command(self.controller, node, action=action, ttl=duration(3_600))
+        text = noise(size_bytes, size_bytes)
+        override = node_pb2.DesiredState(components={"app": {"configuration": {"text": text}}})
+        await write_records(self.controller, f"nodes/{node}", desired_state=override)
+        await self.until(lambda: self.reported_text(node) == text, cut_every_s)
+
+    async def ping(self, node: str) -> None:
+        command = await issue_command(self.controller, node, ttl=duration(3_600))
 
         async def has_succeeded() -> bool:
             return [delivery.state for delivery in await list_deliveries(self.controller, command.name)] == [SUCCEEDED]
 
-        await self.until(has_succeeded, cut_every_s)
+        await self.until(has_succeeded)
 
     def reported_text(self, node: str) -> Any:
         return dict(app_state(self.controller.body(ROOT, f"nodes/{node}", ACTUAL_STATE)).configuration).get("text")
@@ -176,7 +179,6 @@ async def test_large_frames_resume_across_repeated_disconnects(
         assert await blobs.missing(get_inventory_chunk_digests(inventory)) == []
         assert AUTONOMOUS not in site.modes["n1"]
         await site.configure("n1", 60_000, cut_every_s)
-        await site.until(lambda: site.reported_text("n1") == noise(60_000, 60_000), cut_every_s)
         new_bytes = sum(report.ByteSize() for report in reports) + 2 * 60_000
         for digest in get_inventory_chunk_digests(inventory):
             new_bytes += len(zlib.compress(await blobs.get(digest) or b""))
@@ -197,7 +199,7 @@ async def test_links_survive_a_bandwidth_drop(tmp_path: Path, place: str) -> Non
         await site.configure("n1", 60_000)
         links = list(site.controller.host.node_links.links)
         site.line.bytes_per_s, site.line.round_trip_s = THIN
-        await asyncio.gather(*(site.configure("n1", 61_000 + n * 2) for n in range(3)))
+        await site.configure("n1", 180_000)
         await site.controller.clock.advance(seconds=120)
         assert [link.end_reason for link in links] == [None] * len(nodes)
 
@@ -208,7 +210,7 @@ async def test_a_result_does_not_wait_for_the_first_inventory(tmp_path: Path, pl
         await site.controller.clock.advance(seconds=10)  # The relay connects.
         site.start_agent("n1", LargeHost)
         await site.until(lambda: site.line.sent_bytes > 15_000)
-        await site.configure("n1", 100)
+        await site.ping("n1")
         assert site.line.sent_bytes < 60_000, "the first chunk was still on its way"
         await site.until(lambda: site.inventory("n1"))
 
@@ -220,7 +222,7 @@ async def test_large_frames_from_one_node_do_not_block_others_on_its_relay(tmp_p
         link = site.controller.host.node_links.links.get("n2")
         site.start_agent("n1", LargeHost)
         await site.controller.clock.advance(seconds=20)
-        await site.configure("n2", 100)
+        await site.ping("n2")
         assert site.inventory("n1") is None
         await site.until(lambda: site.inventory("n1"))
         assert link is not None

@@ -223,8 +223,7 @@ async def test_isolated_node_is_read_only_until_released_and_then_reconnects(con
         result=nodelink_pb2.CommandResult(command_id=frame.command_id, state=command_pb2.DELIVERY_STATE_SUCCEEDED)
     )
     await wait_for_delivery(controller, look.name, command_pb2.DELIVERY_STATE_SUCCEEDED, "n1")
-    apply = command_pb2.Action(apply_config={"components": {"app": {"document": {"a": 1}}}})
-    change = await issue_command(controller, "n1", action=apply)
+    change = await issue_command(controller, "n1", action=command_pb2.Action(restart={}))
     held = command_pb2.Delivery()
     async with asyncio.timeout(DEADLINE_S):
         while held.reason != "NODE_ISOLATED":

@@ -34,7 +34,6 @@ OPERATE, POLICIES, VERSIONS = "can_operate_isolated", "can_modify_policies", "ca
 ZONE, PARENT = "zone", "global-control"
 ROLLOUT = f"domains/{ZONE}/policies/r"
 V2 = {"components": app("2.0")}
-APPLY_DOCUMENT = {"components": {"app": {"document": {"level": "debug"}}}}
 
 #: A call: the module of its request, its method, and the fields of its request.
 Call = tuple[str, str, dict[str, Any]]
@@ -98,8 +97,6 @@ NEEDS: list[tuple[str, Call]] = [
     (VERSIONS, order("RESUME")),
     (POLICIES, policy("p", components=app(configuration={"level": "debug"}))),
     (POLICIES, ("node", "UpdateNode", desired_state_fields(components=app(configuration={"level": "debug"})))),
-    (POLICIES, command(apply_config=APPLY_DOCUMENT)),
-    (POLICIES, job(apply_config=APPLY_DOCUMENT)),
     (POLICIES, create_binding_call("more")),
     (OPERATE, ("node", "CreateNode", {"domain": ZONE, "node_id": "n2"})),
     (OPERATE, ("node", "DeleteNode", {"name": "nodes/n1"})),
@@ -116,6 +113,7 @@ ALWAYS_ALLOWED: list[Call] = [
     order("PAUSE"),
     order("ABORT"),
     command(ping={}),
+    job(restart={}),
 ]
 
 

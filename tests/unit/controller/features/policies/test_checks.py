@@ -15,7 +15,6 @@ from google.protobuf.json_format import MessageToDict
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
 from controller.errors.exceptions import AccessDenied
-from controller.features.commands.api import CommandService
 from controller.features.nodes.batches import NodeBatches
 from controller.features.nodes.writes import NodeWrites
 from controller.features.policies.api import PolicyMethods
@@ -36,7 +35,7 @@ from federation.events.aspects import (
     SUPPLY_POLICY,
 )
 from federation.events.identifiers import Aspect, Key
-from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, job_pb2, node_pb2, policy_pb2
+from souverix.v1 import artifact_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.support.builders.components import app
 from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.features.rollouts.rbac_steps import write_unchecked
@@ -111,38 +110,19 @@ async def require_approval(zone: PartitionedZone) -> None:
     await zone.root.receive_from(zone.zone)
 
 
-async def command(zone: PartitionedZone, caller: Caller, **apply: Any) -> Any:
-    request = command_pb2.IssueCommandRequest(targets={"nodes": ["n1"]}, action={"apply_config": apply})
-    return await CommandService(zone.zone.replica).issue_command(request, caller)
-
-
 async def policy(zone: PartitionedZone, caller: Caller, policy_id: str, **spec: Any) -> Any:
     request = policy_pb2.CreatePolicyRequest(domain=ZONE, policy_id=policy_id, spec=spec)
     return await PolicyMethods(zone.zone.replica, AsyncMock(return_value=None), AsyncMock()).create(request, caller)
 
 
-async def configure(zone: PartitionedZone, caller: Caller, document: dict[str, Any]) -> Any:
-    return await command(zone, caller, components={"app": {"document": document}})
-
-
-async def job(zone: PartitionedZone, caller: Caller, **components: Any) -> Any:
-    spec = {"action": {"apply_config": {"components": components}}}
-    return await zone.zone.api.create_job(job_pb2.CreateJobRequest(domain=ZONE, job_id="j", spec=spec), caller)
-
-
-WAYS_OUT: dict[str, Way] = {
-    "tags": lambda z, c: update(z, c, "spec.tags", spec={}),
-    "deletion": delete,
-    "command with a configuration": lambda z, c: configure(z, c, {}),
-    "job": lambda z, c: job(z, c, app={"document": {}}),
-}
+WAYS_OUT: dict[str, Way] = {"tags": lambda z, c: update(z, c, "spec.tags", spec={}), "deletion": delete}
 
 
 @pytest.mark.parametrize("way", WAYS_OUT)
 async def test_leaving_an_enforced_policy_needs_a_role_in_its_domain(zone: PartitionedZone, way: str) -> None:
     with pytest.raises(AccessDenied, match=LEAVING):
         await WAYS_OUT[way](zone, ADMIN)
-    await WAYS_OUT[way](zone, FLEET_ADMIN if way == "job" else ROOT_OPERATOR)
+    await WAYS_OUT[way](zone, ROOT_OPERATOR)
 
 
 async def test_batch_rejects_only_the_item_that_leaves_an_enforced_policy(zone: PartitionedZone) -> None:
@@ -234,15 +214,9 @@ async def test_merged_enforced_policy_enforces_only_its_own_keys(zone: Partition
         await update(zone, ADMIN, "desired_state", desired_state=state)
         desired = effective_state(zone.zone.state, ZONE, NODE).desired
         assert MessageToDict(desired.components["app"].configuration) == {"tls": {"on": True}, "own": 1}
-    await configure(zone, OPERATOR, {"tls": {"on": True, "port": 1}})
     await update(zone, READER, "spec.tags", spec={"tags": ["pci", "other-keys"]})
-    for way in (
-        configure(zone, OPERATOR, {"site": 1, "tls": {"port": 1}}),
-        configure(zone, OPERATOR, {"site": 1, "tls": {"on": True}, "debug": 1}),
-        update(zone, READER, "spec.tags", spec={"tags": ["pci", "other-keys", "same-key"]}),
-    ):
-        with pytest.raises(AccessDenied, match=LEAVING):
-            await way
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await update(zone, READER, "spec.tags", spec={"tags": ["pci", "other-keys", "same-key"]})
 
 
 async def test_higher_priority_enforced_policy_cannot_bypass_enforcement(zone: PartitionedZone) -> None:
@@ -319,8 +293,6 @@ async def test_zone_writes_that_do_not_affect_enforced_policies_are_allowed(zone
     await zone.declare(Key(ROOT, "policies/all", POLICY), everywhere)
     await update(zone, OPERATOR, "spec.tags", spec={"tags": ["pci", "mine"]})
     await update(zone, OPERATOR, "desired_state", desired_state={"components": {"agent": MINE}})
-    documents = {"app": {"document": {"mode": "strict"}}, "agent": {"document": {}}}
-    await command(zone, OPERATOR, components=documents)
     await policy(zone, ADMIN, "local", components={"agent": MINE})
     await create(zone, OPERATOR, "second-gateway", spec=PINNED)
     await create(zone, OPERATOR, "plain")
@@ -400,8 +372,8 @@ async def test_write_reads_one_node_per_group_of_equivalent_nodes(
     with pytest.raises(AccessDenied, match=READING):
         await create(zone, OPERATOR, "n2", spec={"tags": ["core"]})
     with pytest.raises(AccessDenied, match=LEAVING):
-        await job(zone, ADMIN, app={"document": {}})
-    await job(zone, ADMIN, agent={"document": {}})
+        await offer(zone, ADMIN, "mine", content("6"))
+    await offer(zone, ADMIN, "other", content("6", "camera"))
     assert len(read) < 5
 
 
@@ -413,4 +385,4 @@ async def test_check_sees_node_changes_before_the_read_model_does(
     monkeypatch.setattr(zone.zone.replica.nodes, "refresh_slice", lambda most: False)
     await update(zone, FLEET_ADMIN, "spec.tags", spec=PINNED)
     with pytest.raises(AccessDenied, match=LEAVING):
-        await job(zone, ADMIN, app={"document": {}})
+        await offer(zone, ADMIN, "mine", content("6"))

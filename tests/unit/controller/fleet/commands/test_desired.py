@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import pytest
-
 from controller.fleet.assignment.desired_state import DesiredStates, MaintainedState
 from controller.fleet.assignment.report import compute_spec_digest
 from controller.fleet.desired.change_rules import DEFAULT_UPDATE_S
@@ -96,19 +94,11 @@ def test_a_repair_names_the_assigned_components_and_other_actions_are_unchanged(
     assert DesiredStates(root.state).action_for(ROOT, "n1", ping).ping == ping.ping
 
 
-@pytest.mark.parametrize(
-    ("public", "resolved"),
-    [
-        (command_pb2.Action, action_pb2.ResolvedAction),
-        (command_pb2.ApplyConfig, action_pb2.ResolvedConfig),
-        (command_pb2.ApplyComponent, action_pb2.ResolvedComponent),
-    ],
-)
-def test_a_resolved_message_has_every_client_field(public: Any, resolved: Any) -> None:
+def test_a_resolved_action_has_every_client_field() -> None:
     def fields(message: Any) -> set[tuple[str, int, int]]:
         return {(field.name, field.number, field.type) for field in message.DESCRIPTOR.fields}
 
-    assert fields(public) <= fields(resolved)
+    assert fields(command_pb2.Action) <= fields(action_pb2.ResolvedAction)
 
 
 def test_version_is_sent_with_its_content_only_if_admitted() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from google.protobuf.struct_pb2 import Struct
 
 from controller.fleet.commands.issuing import MAX_COMMAND_BYTES, build_command_records, derive_command_id
 from controller.fleet.commands.targets import MAX_TARGETS, delivered_domains, delivering_controller, resolve_targets
@@ -117,11 +116,7 @@ def test_each_domain_gets_its_own_targets_and_the_total_count() -> None:
 
 
 def test_command_too_large_for_a_commit_is_rejected() -> None:
-    document = Struct()
-    document.update({"x": "y" * 60_000})
-    action = command_pb2.Action(
-        apply_config=command_pb2.ApplyConfig(components={"app": command_pb2.ApplyComponent(document=document)})
-    )
+    action = command_pb2.Action(restart={"component": "y" * 60_000})
     many = {f"d{i}": ("n1",) for i in range(MAX_COMMAND_BYTES // 60_000 + 1)}
     with pytest.raises(InvalidWrite, match="split the targets"):
         build_command_records(command_request(action=action), "c1", many, "me", START_MS)
