@@ -430,3 +430,22 @@ def test_a_restored_site_gets_the_next_release(sites: Sites, island: Controller)
     carry(sites, island, root)
 
     assert (remote.versions, sites.get_state()) == (["2.0", "3.0"], "COMPLETED")
+
+
+def test_a_site_is_not_completed_before_a_site_inside_it(sites: Sites) -> None:
+    fleet = sites.fleet
+    ship = fleet.add_air_gapped_controller("ship")
+    carry(sites, fleet.root, ship)
+    lifeboat = fleet.add_air_gapped_controller("lifeboat", ship)
+    carry(sites, ship, lifeboat)
+    on_ship, on_lifeboat = sites.add_node("s1", ship), sites.add_node("l1", lifeboat)
+    sites.add_node("n1")
+    release(sites, "2.0")
+
+    carry(sites, fleet.root, ship, ROLLOUT_S)
+    assert (on_ship.version, on_lifeboat.version) == ("2.0", "1.0")
+    assert re.search("TAIL.*no final result yet from air-gapped lifeboat", ship.ctl("get rollout global/sip").out)
+
+    carry(sites, ship, lifeboat, ROLLOUT_S)
+    carry(sites, lifeboat, ship)
+    assert "COMPLETED" in ship.ctl("get rollout global/sip").out

@@ -333,7 +333,7 @@ class Engine:
 
     def _find_new_site_failure(self, rollout: Rollout, tree_view: RolloutTreeView, now_ms: int) -> AutomaticStop | None:
         """Returns the owner's stop for a site's failure on a revision that is not yet known to work elsewhere."""
-        if rollout.is_stable or rollout.is_aborted:
+        if rollout.site or rollout.is_stable or rollout.is_aborted:
             return None
         stops = (
             AutomaticStop(f"site/{stop.id}", f"in {stop.domain}: {stop.reason}", stop.abort)
@@ -470,7 +470,10 @@ class Engine:
             if domain_rollout.is_owner:
                 affected_domains = tree.list_subtree(domain_rollout.owner)
             elif has_manual_link(tree, domain_rollout.domain):
-                affected_domains = (domain_rollout.owner, *list_connected_subtree(tree, domain_rollout.domain))
+                path = tree.get_path(domain_rollout.domain) or ()
+                outer_sites = [domain for domain in path[:-1] if has_manual_link(tree, domain)]
+                site_domains = list_connected_subtree(tree, domain_rollout.domain)
+                affected_domains = (domain_rollout.owner, *outer_sites, *site_domains)
             return [
                 domain_rollout._replace(domain=domain)
                 for domain in affected_domains

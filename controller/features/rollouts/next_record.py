@@ -75,7 +75,7 @@ class RolloutTreeView:
     #: The records of the children that are not air-gapped sites, and the IDs of those that are.
     children: Sequence[DomainRolloutRecord] = ()
     child_sites: Collection[str] = ()
-    #: Set only in the owner domain: the last record of every site below it.
+    #: Set only in a lead domain: the last record of every site below it.
     site_records: Mapping[str, DomainRolloutRecord] = field(default_factory=dict)
     #: The children that have not reported on the target, and how many of them are expected to report soon.
     unreported_children: Sequence[str] = ()
@@ -170,7 +170,7 @@ def read_tree_view(
         else read_rollout_record(state, domain_rollout, tree.records[domain_rollout.domain].parent),
         children=[child_record for child_record in children.values() if child_record.holder],
         child_sites=child_sites,
-        site_records=read_site_records(state, rollout) if domain_rollout.is_owner and rollout.is_staged else {},
+        site_records=read_site_records(state, rollout) if rollout.is_lead and rollout.is_staged else {},
         unreported_children=unreported_children,
         awaited_count=sum(
             name not in unreachable and not _has_aborted_locally(state, rollout, name, children[name])
@@ -395,7 +395,7 @@ def _lead(
     elif not (is_blocked or rollout.is_stable):
         if tree_view.has_partial_import and rollout.site and not record.released_waves:
             record.reason = _PARTIAL_IMPORT
-        elif sites and not (record.awaited_domains or count_nodes(record.waves, *NODE_STATES)):
+        elif sites and not (rollout.site or record.awaited_domains or count_nodes(record.waves, *NODE_STATES)):
             is_untestable = not (pending_sites or record.silent_domains)
             should_promote = is_untestable or has_passed_in_a_site(rollout, sites)
             update = update._replace(should_promote=should_promote, is_for_sites_only=True)
