@@ -211,9 +211,8 @@ class Snapshot:
         if not self._unreachable_domains:
             return until_ms
         unreachable_since_ms = self._unreachable_since_by_domain_code[self.columns.column("domain", rows)]
-        capped_ms: Column = np.where(
-            (until_ms == PRESENT_MS) & (unreachable_since_ms != NEVER), unreachable_since_ms, until_ms
-        )
+        known_ms = np.maximum(unreachable_since_ms, self.columns.column("report_ms", rows))
+        capped_ms: Column = np.where((until_ms == PRESENT_MS) & (unreachable_since_ms != NEVER), known_ms, until_ms)
         return capped_ms
 
     def _behind_ms(self, rows: Rows) -> Column:

@@ -382,3 +382,19 @@ def test_a_bundle_does_not_confirm_nodes_while_their_reports_are_paused(fleet: F
 
     island.send_bundle(fleet.root)
     assert get_age_s() < 10
+
+
+def test_a_report_from_a_restored_site_is_not_dated_before_the_restore(fleet: Fleet, island: Controller) -> None:
+    root, backup, pump = fleet.root, island.back_up(), fleet.hosts[-1]
+    skip_days(fleet, 1)
+    restored_s = int(time.time())
+    island.restore(backup)
+    pump.hardware.battery_pct = 5
+    fleet.advance(seconds=2 * RECONNECT_TIME_S)
+    island.send_bundle(root)
+    fleet.advance(seconds=3)
+
+    node = root.node("pump-1")
+    assert node.actual_state.runtime.battery_pct == 5
+    assert node.as_of_time.seconds < restored_s <= node.last_known_time.seconds
+    assert root.node_ids("drift.stale_by < 1h") == ["pump-1"]

@@ -89,7 +89,7 @@ def fill_basic_view(node: node_pb2.Node, node_id: str, summary: NodeSummary, fre
         actual = node.actual_state
         _fill_reported_versions(actual, summary.release[0])
         actual.runtime.health = summary.health  # type: ignore[assignment]
-        fill_last_known_time(node, summary.unchanged_until_ms, freshness)
+        fill_last_known_time(node, summary.unchanged_until_ms, summary.report_ms, freshness)
     if summary.mode_since_ms != NEVER:
         link = node.connectivity.link
         link.mode = summary.mode  # type: ignore[assignment]

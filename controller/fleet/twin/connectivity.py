@@ -38,11 +38,15 @@ def unchanged_until_ms(link: connectivity_pb2.LinkState | None, report_ms: int) 
     return max(report_ms, link.last_seen_time.ToMilliseconds())
 
 
-def synced_ms(until_ms: int, domain: str, freshness: Freshness) -> int:
-    """Converts a result of `unchanged_until_ms` to the time up to which this controller knows the node's state."""
+def synced_ms(until_ms: int, report_ms: int, domain: str, freshness: Freshness) -> int:
+    """Converts a result of `unchanged_until_ms` to the time up to which this controller knows the node's state.
+
+    A report can be newer than its domain's as-of time, for example if it comes from a restored air-gapped controller.
+    It then describes the node at `report_ms`, its effective time, and says nothing about any earlier time.
+    """
     if until_ms == PRESENT_MS:
         since_ms = freshness.unreachable_since_ms(domain)
-        return freshness.now_ms if since_ms is None else since_ms
+        return freshness.now_ms if since_ms is None else min(max(since_ms, report_ms), freshness.now_ms)
     return min(until_ms, freshness.now_ms)
 
 
@@ -54,7 +58,7 @@ def get_reported_until_ms(node: node_pb2.Node, report_ms: int, freshness: Freshn
     connectivity = node.connectivity
     link_field = next((name for name in ("link", "last_known") if connectivity.HasField(name)), None)
     link = getattr(connectivity, link_field) if link_field is not None else None
-    return synced_ms(unchanged_until_ms(link, report_ms), node.domain, freshness)
+    return synced_ms(unchanged_until_ms(link, report_ms), report_ms, node.domain, freshness)
 
 
 def get_current_node_mode(

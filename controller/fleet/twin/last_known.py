@@ -42,10 +42,10 @@ def is_report_current(until_ms: int, domain: str, freshness: Freshness) -> bool:
     return until_ms == PRESENT_MS and freshness.unreachable_since_ms(domain) is None
 
 
-def fill_last_known_time(node: node_pb2.Node, until_ms: int, freshness: Freshness) -> None:
+def fill_last_known_time(node: node_pb2.Node, until_ms: int, report_ms: int, freshness: Freshness) -> None:
     """Labels a node's report as last known unless it is current. `until_ms` comes from `unchanged_until_ms`."""
     if not is_report_current(until_ms, node.domain, freshness):
-        set_time(node.last_known_time, synced_ms(until_ms, node.domain, freshness))
+        set_time(node.last_known_time, synced_ms(until_ms, report_ms, node.domain, freshness))
 
 
 def fill_drift_gauge_time(node: node_pb2.Node, freshness: Freshness, *, has_limits: bool) -> None:

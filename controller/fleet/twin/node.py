@@ -265,7 +265,7 @@ def _fill_last_contact(node: node_pb2.Node, state_view: StateView, winners: Winn
     set_time(node.gauge_time, report_ms if measured_ms is None else min(report_ms, measured_ms))
     connectivity = node.connectivity
     link = connectivity.last_known if connectivity.HasField("last_known") else connectivity.link
-    fill_last_known_time(node, unchanged_until_ms(link, report_ms), freshness)
+    fill_last_known_time(node, unchanged_until_ms(link, report_ms), report_ms, freshness)
     if connectivity.HasField("last_seen_time"):
         runtime.last_heartbeat_time.CopyFrom(connectivity.last_seen_time)
     elif link.last_seen_time.ToMilliseconds() > report_ms:
