@@ -51,6 +51,12 @@ class ManualChangeKept(ClientError):
     exit_code = ExitCode.MANUAL_CHANGE
 
 
+class ResultsAwaitBundle(ClientError):
+    """A command has not failed anywhere, but is still queued for nodes behind an air gap."""
+
+    exit_code = ExitCode.QUEUED
+
+
 class NotFound(ClientError):
     """The controller has no resource with the requested name."""
 

@@ -30,4 +30,5 @@ class ExitCode(IntEnum):
     INCOMPLETE = 10, "audit entries were lost in a restore"
     STOPPED = 11, "a rollout or job is paused, aborted or expired"
     MANUAL_CHANGE = 12, "`apply` kept a manual change, and applied everything else"
+    QUEUED = 13, "a command is queued for air-gapped nodes, and succeeded on all others"
     INTERRUPTED = 130, "interrupted"

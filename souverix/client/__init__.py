@@ -3,9 +3,11 @@
 from grpc import StatusCode
 
 from souverix.client.blocking import Client, Command
-from souverix.client.client import AsyncClient, AsyncCommand
+from souverix.client.client import AsyncClient
+from souverix.client.command_results import CommandResult
+from souverix.client.commands import AsyncCommand
 from souverix.client.contexts import Context
-from souverix.client.errors import ApiError, BadInput, ClientError, WaitedTooLong
+from souverix.client.errors import ApiError, BadInput, ClientError, ResultsPending, WaitedTooLong
 from souverix.client.reasons import audit_reason
 
 __all__ = [
@@ -16,7 +18,9 @@ __all__ = [
     "Client",
     "ClientError",
     "Command",
+    "CommandResult",
     "Context",
+    "ResultsPending",
     "StatusCode",
     "WaitedTooLong",
     "audit_reason",

@@ -7,9 +7,11 @@ completion without an event loop.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Iterator
-from typing import Self, TypeVar
+from typing import Self, TypeVar, Unpack
 
-from souverix.client.client import AsyncCommand, BlockingCalls, Streaming, Unary
+from souverix.client.client import BlockingCalls, Streaming, Unary
+from souverix.client.command_results import CommandResult
+from souverix.client.commands import AsyncCommand, Parameters, ScriptOptions
 from souverix.client.contexts import Context
 from souverix.dial.dialer import run_blocking
 from souverix.v1 import command_pb2
@@ -69,6 +71,16 @@ class Client:
         """See `AsyncClient.command`."""
         return Command(run_blocking(self._calls.command(request)))
 
+    def run_script(
+        self, script: str, parameters: Parameters | None = None, **options: Unpack[ScriptOptions]
+    ) -> Command:
+        """See `AsyncClient.run_script`."""
+        return Command(run_blocking(self._calls.run_script(script, parameters, **options)))
+
+    def get_command(self, name: str) -> Command:
+        """See `AsyncClient.get_command`."""
+        return Command(run_blocking(self._calls.get_command(name)))
+
 
 class Command:
     """The synchronous equivalent of `AsyncCommand`."""
@@ -76,9 +88,31 @@ class Command:
     def __init__(self, command: AsyncCommand) -> None:
         self._command = command
 
-    def wait(self, limit_s: float | None = None) -> command_pb2.Command:
+    @property
+    def name(self) -> str:
+        """See `AsyncCommand.name`."""
+        return self._command.name
+
+    @property
+    def state(self) -> command_pb2.Command:
+        """See `AsyncCommand.state`."""
+        return self._command.state
+
+    def results(self, timeout_s: float | None = None) -> Iterator[CommandResult]:
+        """See `AsyncCommand.results`."""
+        return _iterate_blocking(self._command.results(timeout_s))
+
+    def wait(self, timeout_s: float | None = None) -> command_pb2.Command:
         """See `AsyncCommand.wait`."""
-        return run_blocking(self._command.wait(limit_s))
+        return run_blocking(self._command.wait(timeout_s))
+
+    def refresh(self) -> command_pb2.Command:
+        """See `AsyncCommand.refresh`."""
+        return run_blocking(self._command.refresh())
+
+    def cancel(self, reason: str = "") -> bool:
+        """See `AsyncCommand.cancel`."""
+        return run_blocking(self._command.cancel(reason))
 
 
 def _iterate_blocking(replies: AsyncGenerator[T, None]) -> Iterator[T]:

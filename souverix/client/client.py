@@ -12,7 +12,7 @@ import weakref
 from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterator, Sequence
 from contextlib import aclosing
 from functools import cache
-from typing import Any, Protocol, Self, TypeVar
+from typing import Any, Protocol, Self, TypeVar, Unpack
 
 import grpc
 import grpc.aio
@@ -20,9 +20,10 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 from grpc import StatusCode
 
+from souverix.client.commands import AsyncCommand, Parameters, ScriptOptions, build_script_request
 from souverix.client.connections import Connections
 from souverix.client.contexts import Context
-from souverix.client.errors import ApiError, ClientError, WaitedTooLong
+from souverix.client.errors import ApiError, BadInput, ClientError
 from souverix.client.reasons import audit_reason
 from souverix.client.renewal import Renewer
 from souverix.client.staleness import Staleness, record_staleness
@@ -145,6 +146,8 @@ class AsyncClient:
         If a replica is unreachable or is not the leader, the next address is tried. Writes get a request ID
         automatically, so that a retried write is applied at most once. For a client-streaming RPC, pass a function that
         returns the requests. The function is called for each attempt, and no timeout applies.
+
+        Raises TypeError if the RPC has a stream of replies; use `stream` or `watch` for those.
         """
         replies: list[T] = [reply async for reply in self._call_with_retries(request, None, is_unary=True)]
         return replies[0]
@@ -171,7 +174,11 @@ class AsyncClient:
 
         A controller ends a stream when the certificate or token that opened it expires. If its file has been renewed in
         the meantime, the watch reconnects.
+
+        A watch of deliveries ends when its command is done. Raises TypeError if the request is not a watch request.
         """
+        if not hasattr(request, "resume_token"):
+            raise TypeError(f"{type(request).__name__} is not a watch request; use `call` or `stream`")
         watch_request = _copy(request)
         deadline_s = time.monotonic() + (float("inf") if limit_s is None else limit_s)
         failure_count, items = 0, _WatchedItems()
@@ -190,6 +197,8 @@ class AsyncClient:
                         if token := _resume_token(reply):
                             watch_request.resume_token = token
                         yield reply
+                        if getattr(reply, "done", False):
+                            return
                 raise ApiError(StatusCode.UNAVAILABLE, "the stream ended", type(watch_request).__name__, self.address)
             except ApiError as error:
                 if time.monotonic() >= deadline_s:
@@ -218,7 +227,10 @@ class AsyncClient:
         Raises:
             ApiError: If an RPC fails.
             ClientError: If the controller repeats a page token.
+            TypeError: If the request is not paginated.
         """
+        if not hasattr(request, "page_token"):
+            raise TypeError(f"{type(request).__name__} is not paginated; use `call`, `stream` or `watch`")
         page_request = _copy(request)
         merged_response: Any = None
         item_count = size = 0
@@ -255,7 +267,26 @@ class AsyncClient:
         return result
 
     async def command(self, request: command_pb2.IssueCommandRequest) -> AsyncCommand:
-        """Issues a command to nodes. Raises ApiError."""
+        """Issues a command with any action. Raises ApiError, and BadInput for a dry run, which has no results."""
+        if request.validate_only:
+            raise BadInput("a dry run does not create a command", "pass the request to `call`")
+        return AsyncCommand(self, (await self.call(request)).command)
+
+    async def run_script(
+        self, script: str, parameters: Parameters | None = None, **options: Unpack[ScriptOptions]
+    ) -> AsyncCommand:
+        """Issues a command that runs a script, and returns without waiting for results. Raises ApiError or BadInput.
+
+        Args:
+            script: The script's name, such as "diagnostics/interfaces".
+            parameters: The values of the script's parameters. They are audited, so they must not be secrets.
+            **options: The targets and delivery options; see `ScriptOptions`.
+        """
+        return await self.command(build_script_request(script, parameters or {}, options))
+
+    async def get_command(self, name: str) -> AsyncCommand:
+        """Returns a handle to an earlier command, given its name or ID. Raises ApiError."""
+        request = command_pb2.GetCommandRequest(name=f"commands/{name.removeprefix('commands/')}")
         return AsyncCommand(self, (await self.call(request)).command)
 
     async def _call_with_retries(
@@ -278,7 +309,9 @@ class AsyncClient:
         if callable(request):
             async with aclosing(_iterate(request())) as requests:
                 first_request = await anext(requests)
-        method, _ = _find_method(first_request.DESCRIPTOR)
+        method, _, has_reply_stream = _find_method(first_request.DESCRIPTOR)
+        if is_unary and has_reply_stream:
+            raise TypeError(f"{method} returns a stream of replies; use `stream` or `watch`")
         if getattr(request, "request_id", None) == "":
             request = _copy(request)
             request.request_id = uuid.uuid4().hex
@@ -356,7 +389,7 @@ class AsyncClient:
         ApiError.
         """
         address, handshake_s = connection.route.address, connection.handshake_s
-        method, reply_type = _find_method(first_request.DESCRIPTOR)
+        method, reply_type, _ = _find_method(first_request.DESCRIPTOR)
         limit_s = None if deadline_s == math.inf else deadline_s - time.monotonic()
         header_timeout_s = None
         if is_unary and not callable(request):
@@ -540,42 +573,17 @@ def list_changed(reply: Any) -> Sequence[Any]:
     return list(reply.changed_batch.nodes) if hasattr(reply, "changed_batch") else []
 
 
-class AsyncCommand:
-    """A handle to an issued command. `state` is its last known state."""
-
-    def __init__(self, client: AsyncClient, state: command_pb2.Command) -> None:
-        self._client = client
-        self.state = state
-
-    async def wait(self, limit_s: float | None = None) -> command_pb2.Command:
-        """Waits until all targets have finished, and returns the command. Raises WaitedTooLong, ApiError.
-
-        If a delivery is indeterminate, waits for the node's late result until the command expires.
-        """
-        finished_nodes: set[str] = set()
-        request = command_pb2.WatchDeliveriesRequest(name=self.state.name)
-        async with aclosing(self._client.watch(request, limit_s)) as updates:
-            async for update in updates:
-                finished_nodes.discard(update.changed.node)
-                if update.changed.state > command_pb2.DELIVERY_STATE_DISPATCHED:
-                    finished_nodes.add(update.changed.node)
-                if len(finished_nodes) >= self.state.target_count and not update.awaits_late_results:
-                    get_request = command_pb2.GetCommandRequest(name=self.state.name)
-                    self.state = (await self._client.call(get_request)).command
-                    return self.state
-        raise WaitedTooLong(
-            f"timed out waiting for {self.state.name} after {limit_s} s",
-            "the command was not cancelled; wait again to get its result",
-        )
-
-
 @cache
-def _find_method(descriptor: Any) -> tuple[str, type[Message]]:
-    """Returns the method path and reply type for a request type. Each request type belongs to exactly one method."""
+def _find_method(descriptor: Any) -> tuple[str, type[Message], bool]:
+    """Returns the path of a request type's method, its reply type, and whether it streams its replies.
+
+    Each request type belongs to exactly one method.
+    """
     for service in descriptor.file.services_by_name.values():
         for method in service.methods:
             if method.input_type == descriptor:
-                return f"/{service.full_name}/{method.name}", GetMessageClass(method.output_type)
+                path = f"/{service.full_name}/{method.name}"
+                return path, GetMessageClass(method.output_type), method.server_streaming
     raise TypeError(f"{descriptor.full_name} is not the request type of any RPC")
 
 

@@ -5,7 +5,7 @@ In error messages, a word in backticks refers to a `Context` field or a request 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -79,6 +79,10 @@ class ClientError(Exception):
         self.message = message
         self.next_step = next_step
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        # By default, unpickling passes `args` to the constructor, whose signature differs in subclasses.
+        return type(self).__new__, (type(self), *self.args), self.__dict__
+
 
 class BadInput(ClientError):
     """The input is invalid. Nothing was sent."""
@@ -86,6 +90,14 @@ class BadInput(ClientError):
 
 class WaitedTooLong(ClientError):
     """The operation did not finish in time. It may still finish later."""
+
+
+class ResultsPending(WaitedTooLong):
+    """Some of a command's results did not arrive in time. `nodes` has the IDs of the nodes known to be pending."""
+
+    def __init__(self, message: str, next_step: str, nodes: Sequence[str]) -> None:
+        super().__init__(message, next_step)
+        self.nodes = nodes
 
 
 class ApiError(ClientError):

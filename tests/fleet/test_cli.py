@@ -89,7 +89,7 @@ def test_command_results_observations_and_blobs_are_shown_at_the_root(fleet: Fle
     assert "payload=hello" in pinged
     ctl("command refresh-inventory --domain region --subtree --wait")
     refreshed = ctl("command refresh-inventory edge-1 --at-most-once --wait -o json")
-    [delivery] = refreshed.json["deliveries"]
+    delivery = refreshed.json
     assert delivery["state"] == "DELIVERY_STATE_SUCCEEDED"
     assert delivery["output"]["hostname"] == "edge-1"
     assert {"refresh-inventory", "AT_MOST_ONCE"} <= set(ctl("get commands").out.split())
@@ -110,7 +110,7 @@ def test_a_command_to_an_offline_node_is_cancelled(fleet: Fleet) -> None:
     command = ctl("command ping absent -o json").json["command"]["id"]
     assert "1/1" not in ctl("get commands --open").out
     waited = ctl("command ping absent --wait --wait-timeout 1s", code=ExitCode.TIMEOUT)
-    assert "is still in progress" in waited.err
+    assert "no result from 1 node (absent)" in waited.err
 
     assert "cancel" in ctl(f"command cancel {command} --reason 'not needed'").out
 

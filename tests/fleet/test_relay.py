@@ -23,7 +23,7 @@ def test_nodes_behind_a_relay_are_live_and_run_commands(fleet: Fleet) -> None:
     assert root.node("relay-1").actual_state.relay.nodes == 3
     assert root.node("edge-1").connectivity.quality.rtt.ToMicroseconds() > 0
 
-    [delivery] = root.ctl("command ping edge-1 --text hello --wait -o json").json["deliveries"]
+    delivery = root.ctl("command ping edge-1 --text hello --wait -o json").json
     assert (delivery["output"]["payload"], delivery["attempts"]) == ("hello", 1)
 
 

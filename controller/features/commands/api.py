@@ -29,7 +29,7 @@ from controller.fleet.commands.messages import (
 from controller.fleet.commands.targets import resolve_targets
 from controller.fleet.state_view import StateView, is_retired
 from controller.fleet.twin.fields import check_text, parse_resource_id
-from controller.fleet.twin.hops import estimate_air_gap_delay_ms
+from controller.fleet.twin.hops import estimate_air_gap_delay_ms, is_behind_air_gap
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import check_etag, get_current_freshness
 from controller.replica.replica import Replica
@@ -292,10 +292,13 @@ class CommandService(ServicePart):
                 reply.awaits_late_results = (
                     bool(progress.indeterminate) and wall_clock_ms() < command.expire_time.ToMilliseconds()
                 )
-                yield reply
+                if event.item:
+                    reply.behind_air_gap = is_behind_air_gap(self._state, view.get_domain(event.item))
                 has_sent_initial = has_sent_initial or not event.item
                 is_done = len(progress.finished) >= target_count and not reply.awaits_late_results
-                if has_sent_initial and is_done:
+                reply.done = has_sent_initial and is_done
+                yield reply
+                if reply.done:
                     return
 
     async def _audit_log_reads(

@@ -18,7 +18,7 @@ from typing import IO, TYPE_CHECKING, Any, TextIO
 
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
-from rich.cells import cell_len
+from rich.cells import cell_len, chop_cells
 from rich.console import Console, RenderableType
 from rich.style import Style
 from rich.text import Span, Text
@@ -41,6 +41,7 @@ _SETTING_PATTERN = re.compile(
     "`(context|server|principal|tls|cert|key|ca|token_file|server_name|timeout|current|request_id|limit)(?:_s)?`"
 )
 _CONTINUATION = "    | "
+_ERASE_LINE = "\r\x1b[K"
 
 Cell = str | Text
 
@@ -95,6 +96,7 @@ class Output:
         self.stderr = _console(file or sys.stderr, use_color, None)
         self._printed_documents = 0
         self._has_printed_rows = False
+        self._status = ""
         #: True for `-o name` and `-o csv`. These are meant for scripts, so all other text goes to stderr.
         self.rows_only = format in LIST_FORMATS
         self._text = self.stderr if self.rows_only else self.stdout
@@ -227,6 +229,7 @@ class Output:
 
         Use it for untrusted text, which could otherwise be padded until it wraps, and then pass for a line of its own.
         """
+        self.clear_status()
         console = self._text if self.is_table else self.stderr
         text = Text("  ").join(part if isinstance(part, Text) else styled(part) for part in parts)
         columns = shutil.get_terminal_size().columns
@@ -236,8 +239,35 @@ class Output:
         console.print(text, soft_wrap=True)
         console.file.flush()
 
+    def block(self, lines: Iterable[str]) -> None:
+        """Prints untrusted lines like `wrapped_line`, but without colours, which is fast enough for large output."""
+        rows = [escape_unprintable(line) for line in lines]
+        if self.stdout.is_terminal:
+            columns = shutil.get_terminal_size().columns
+            width = max(columns - len(_CONTINUATION), 2)
+            rows = [
+                f"\n{_CONTINUATION}".join(chop_cells(row, width)) if cell_len(row) > columns else row for row in rows
+            ]
+        if rows:
+            self._write("\n".join(rows))
+
+    def show_status(self, text: str) -> None:
+        """Shows a progress line on stderr if that is a terminal. Results and notes erase it; tables do not."""
+        if text != self._status and self.stderr.is_terminal and not self.stderr.is_dumb_terminal:
+            self._status = text
+            self.stderr.file.write(_ERASE_LINE + escape_unprintable(text)[: shutil.get_terminal_size().columns - 1])
+            self.stderr.file.flush()
+
+    def clear_status(self) -> None:
+        """Erases the progress line, if there is one."""
+        if self._status:
+            self._status = ""
+            self.stderr.file.write(_ERASE_LINE)
+            self.stderr.file.flush()
+
     def note(self, text: str, style: str = "dim") -> None:
         """Prints a note to stderr, rewriting client settings such as `server_name` as options (--server-name)."""
+        self.clear_status()
         text = _SETTING_PATTERN.sub(lambda match: f"--{match[1].replace('_', '-')}", text)
         self.stderr.print(Text(escape_unprintable(text), style=style), soft_wrap=True)
 
@@ -290,6 +320,7 @@ class Output:
         return progress
 
     def _write(self, text: str) -> None:
+        self.clear_status()
         self.stdout.file.write(f"{text}\n")
         self.stdout.file.flush()
 

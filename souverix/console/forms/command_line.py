@@ -18,7 +18,7 @@ from souverix.console.forms.action import PLACEHOLDER, Field, FormAction, FormVa
 # Users of a shared console must not be able to make it read local files or connect to other hosts. A form may therefore
 # set only parameters whose Click type and metavar are on these allowlists.
 _SAFE_TYPES = {
-    "text", "boolean", "choice", "integer", "integer range", "parse_duration", "parse_selector", "parse_action",
+    "text", "boolean", "choice", "integer", "integer range", "parse_duration", "parse_selector",
     "parse_autonomy", "parse_wave", "time_ago", "time_in",
 }  # fmt: skip
 _SAFE_METAVARS = {

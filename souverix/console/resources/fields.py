@@ -29,7 +29,9 @@ _LABELS_AND_HINTS = {
     "label": ("Labels", "One per line, such as site=harbour."),
     "member": ("Members", "One per line: user:alice (certificate), oidc:alice@corp or group:noc@corp (OIDC)."),
     "min-battery": ("Minimum battery charge (%)", ""),
+    "param": ("Script parameters", "One per line, such as name=eth0. Values are audited, so do not enter secrets."),
     "purl": ("Package URL", ""),
+    "read-only": ("Read-only script", "Run the script even during a freeze. It must be declared read-only."),
     "requires-online": ("Only while online", ""),
     "role": (
         "Role",

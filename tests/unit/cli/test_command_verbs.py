@@ -14,7 +14,7 @@ from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import audit_pb2, command_pb2, node_pb2, policy_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
 from tests.unit.cli.conftest import Serve
-from tests.unit.cli.scripted import ErrorReply, NoReply, ScriptedController, ctl
+from tests.unit.cli.scripted import ErrorReply, ScriptedController, ctl
 
 RECEIPT = WriteReceipt(domain="a1", controller="a1-control")
 NOT_FOUND = ErrorReply(grpc.StatusCode.NOT_FOUND, "gone")
@@ -131,73 +131,6 @@ async def test_bulk_command_prompts_for_confirmation_on_a_terminal(
         assert [request.validate_only for request in sent] == dry_runs
 
 
-async def test_bulk_command_lists_only_failed_nodes(serve: Serve, controller: ScriptedController) -> None:
-    reply = command_pb2.IssueCommandResponse(command=build_command(12), receipt=RECEIPT)
-    controller.on(command_pb2.IssueCommandRequest, reply)
-    states = ["SUCCEEDED"] * 11 + ["FAILED"]
-    steps = [step(number, state) for number, state in enumerate(states)]
-    controller.on(command_pb2.WatchDeliveriesRequest, steps)
-    script_end(controller, *states)
-    failed = command_pb2.Delivery(node="n11", state="DELIVERY_STATE_FAILED", error_message="no disk")
-    controller.on(command_pb2.ListDeliveriesRequest, command_pb2.ListDeliveriesResponse(deliveries=[failed]))
-    result = await ctl("command", "ping", "--domain", "a", "--wait", "--server", await serve(controller))
-    assert result.exit_code == ExitCode.FAILED
-    assert "11 SUCCEEDED, 1 FAILED" in result.out
-    assert "no disk" in result.out.splitlines()[-1]
-    (request,) = controller.requests(command_pb2.ListDeliveriesRequest)
-    assert command_pb2.DELIVERY_STATE_SUCCEEDED not in request.states
-    assert command_pb2.DELIVERY_STATE_FAILED in request.states
-
-
-async def test_wait_shows_each_result(serve: Serve, controller: ScriptedController) -> None:
-    script_issue(controller)
-    steps = [step(1, "PENDING"), step(2, "SUCCEEDED"), step(1, "SUCCEEDED")]
-    controller.on(command_pb2.WatchDeliveriesRequest, steps)
-    script_end(controller, "SUCCEEDED", "SUCCEEDED")
-    result = await ctl("command", "ping", "n1", "n2", "--wait", "--server", await serve(controller))
-    assert result.exit_code == ExitCode.OK, result.err
-    assert [line.split()[:2] for line in result.out.splitlines()[-2:]] == [["n1", "SUCCEEDED"], ["n2", "SUCCEEDED"]]
-
-
-async def test_wait_resumes_after_a_broken_stream(serve: Serve, controller: ScriptedController) -> None:
-    script_issue(controller)
-    controller.on(
-        command_pb2.WatchDeliveriesRequest,
-        [step(1, "SUCCEEDED"), ErrorReply(grpc.StatusCode.UNAVAILABLE, "restart")],
-        [step(2, "SUCCEEDED")],
-    )
-    script_end(controller, "SUCCEEDED", "SUCCEEDED")
-    result = await ctl("command", "ping", "n1", "n2", "--wait", "-o", "json", "--server", await serve(controller))
-    assert result.exit_code == ExitCode.OK, result.err
-    assert json.loads(result.out)["command"]["done"] is True
-    assert len(json.loads(result.out)["deliveries"]) == 2
-    assert len(controller.requests(command_pb2.IssueCommandRequest)) == 1
-    watches = controller.requests(command_pb2.WatchDeliveriesRequest)
-    assert [watch.resume_token for watch in watches] == ["", "t1"]
-
-
-async def test_unsuccessful_target_causes_a_nonzero_exit(serve: Serve, controller: ScriptedController) -> None:
-    script_issue(controller)
-    controller.on(command_pb2.WatchDeliveriesRequest, [step(1, "SUCCEEDED"), step(2, "EXPIRED")])
-    script_end(controller, "SUCCEEDED", "EXPIRED")
-    result = await ctl("command", "ping", "n1", "n2", "--wait", "--server", await serve(controller))
-    assert result.exit_code == ExitCode.FAILED
-    assert "EXPIRED" in result.out
-
-
-async def test_wait_times_out(serve: Serve, controller: ScriptedController) -> None:
-    script_issue(controller)
-    controller.on(command_pb2.WatchDeliveriesRequest, [step(1, "DISPATCHED"), NoReply()])
-    script_end(controller, "DISPATCHED", "PENDING", done=False)
-    result = await ctl(
-        "command", "ping", "n1", "n2", "--wait", "--wait-timeout", "300ms",
-        "--server", await serve(controller),
-    )  # fmt: skip
-    assert result.exit_code == ExitCode.TIMEOUT
-    assert "DISPATCHED" in result.out
-    assert "get command c1 -w" in result.err
-
-
 async def test_a_command_is_cancelled(serve: Serve, controller: ScriptedController) -> None:
     reply = command_pb2.CancelCommandResponse(command=build_command(cancelled=1, dispatched=1), receipt=RECEIPT)
     controller.on(command_pb2.CancelCommandRequest, reply)
@@ -238,6 +171,7 @@ async def test_uncancelled_command_shows_no_cancellation_details(serve: Serve, c
 
 async def test_watch_exits_when_the_command_finishes(serve: Serve, controller: ScriptedController) -> None:
     steps = [step(1, "PENDING"), step(2, "SUCCEEDED"), step(1, "SUCCEEDED")]
+    steps[-1].done = True
     controller.on(command_pb2.WatchDeliveriesRequest, steps)
     script_end(controller, "SUCCEEDED", "SUCCEEDED")
     result = await ctl("get", "command", "c1", "-w", "--server", await serve(controller))

@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
-from souverix.client import ApiError, AsyncClient, Client, Context, WaitedTooLong
+from souverix.client import ApiError, AsyncClient, Context
 from souverix.v1 import command_pb2, node_pb2, policy_pb2, replica_pb2
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import ErrorReply, NoReply, ScriptedController
@@ -105,27 +105,6 @@ async def test_watch_resumes_from_its_last_token(serve: Serve, controller: Scrip
 def step(node: str, state: command_pb2.DeliveryState) -> command_pb2.WatchDeliveriesResponse:
     changed = command_pb2.Delivery(node=node, state=state)
     return command_pb2.WatchDeliveriesResponse(changed=changed, resume_token=node)
-
-
-async def test_a_command_is_awaited_until_all_targets_have_finished(
-    serve: Serve, controller: ScriptedController
-) -> None:
-    issued = command_pb2.Command(name="commands/c1", target_count=2)
-    controller.on(command_pb2.IssueCommandRequest, command_pb2.IssueCommandResponse(command=issued))
-    first: list[command_pb2.WatchDeliveriesResponse | NoReply] = [step("n1", PENDING), step("n2", DONE), NoReply()]
-    controller.on(command_pb2.WatchDeliveriesRequest, first, [step("n2", DONE), step("n1", DONE)])
-    ended = command_pb2.Command(name="commands/c1", done=True)
-    controller.on(command_pb2.GetCommandRequest, command_pb2.GetCommandResponse(command=ended))
-    address = await serve(controller)
-
-    def run() -> command_pb2.Command:
-        with Client(Context(server=address)) as client:
-            command = client.command(command_pb2.IssueCommandRequest())
-            with pytest.raises(WaitedTooLong):
-                command.wait(limit_s=0.5)
-            return command.wait()
-
-    assert await asyncio.to_thread(run) == ended
 
 
 async def test_the_example_in_the_documentation_runs(

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-import json
 import math
-from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 import click
 
 from souverix.cli import listing, options, verbs
+from souverix.cli.commands.fleet.command_results import follow_results, format_counts, print_result, summarize_delivery
+from souverix.cli.commands.fleet.scripts import build_script_action, script_options
 from souverix.cli.confirmation import MAX_NODES_WITHOUT_PROMPT, confirm, dry_run, yes_option
+from souverix.cli.errors import NotFound
 from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Abridged, Minor
 from souverix.cli.output.times import duration_seconds, format_age, format_time, format_time_with_age, parse_duration
@@ -21,21 +22,13 @@ from souverix.cli.resources import Resource
 from souverix.cli.results import Columns, format_due_time, present_details, present_rows, present_write, show_table
 from souverix.cli.session import Session, Verbs
 from souverix.cli.waiting import add_wait, check_fields
-from souverix.client import Client
-from souverix.client.errors import BadInput, ClientError, WaitedTooLong
-from souverix.formatting import (
-    enum_field_name,
-    format_count,
-    format_duration,
-    format_exact_duration,
-    format_whole_duration,
-    normalize_numbers,
-)
+from souverix.client import Client, CommandResult
+from souverix.client.command_results import format_nodes
+from souverix.client.errors import BadInput, ClientError
+from souverix.formatting import enum_field_name, format_count, format_exact_duration, format_whole_duration
 from souverix.settings.options import combined, option
 from souverix.v1 import command_pb2
 
-# Extra wait after a command expires, so that results can propagate back from the delivering controller.
-WAIT_MARGIN_S = 30.0
 #: The maximum number of delays to print. Delays that require user action are printed first.
 MAX_DELAYS_SHOWN = 5
 
@@ -57,24 +50,7 @@ def _format_expiry(command: command_pb2.Command) -> str:
 
 def _format_delivery_states(command: command_pb2.Command) -> str:
     """Formats the target counts by delivery state, such as "1 PENDING, 2 SUCCEEDED"."""
-    return _format_counts({field.name.upper(): count for field, count in command.deliveries.ListFields()})
-
-
-def _format_counts(counts_by_state: Mapping[str, int]) -> str:
-    return ", ".join(f"{count} {state}" for state, count in counts_by_state.items())
-
-
-def _format_result(delivery: command_pb2.Delivery) -> str:
-    """Formats a node's error message, its output as "key=value" pairs, or the group that blocks the command."""
-    if delivery.blocking_group:
-        return f"blocked by redundancy group {delivery.blocking_group}"
-    outputs = sorted(normalize_numbers(as_document(delivery.output)).items())
-    text = ", ".join(
-        f"{key}={json.dumps(value, sort_keys=True) if isinstance(value, dict | list) else value}"
-        for key, value in outputs
-        if value not in ("", None)
-    )
-    return delivery.error_message or text
+    return format_counts({field.name.upper(): count for field, count in command.deliveries.ListFields()})
 
 
 COLUMNS: Columns = {
@@ -93,17 +69,21 @@ DELIVERY_COLUMNS: Columns = {
     "REASON": "reason",
     "ATTEMPTS": "attempts",
     "AGE": "update_time",
-    Abridged("RESULT"): _format_result,
+    Abridged("RESULT"): summarize_delivery,
     "FLAGS": lambda delivery: "late result" if delivery.late_result else "",
 }
 
-UNSUCCESSFUL_STATES = (
+#: The states that --failed-in selects.
+_FAILED_STATES = (
+    command_pb2.DELIVERY_STATE_FAILED,
+    command_pb2.DELIVERY_STATE_REJECTED,
+    command_pb2.DELIVERY_STATE_EXPIRED,
+)
+#: The states in which a command has not succeeded, but may have done its work or may still do it.
+_UNCERTAIN_STATES = (
     command_pb2.DELIVERY_STATE_PENDING,
     command_pb2.DELIVERY_STATE_DISPATCHED,
-    command_pb2.DELIVERY_STATE_FAILED,
-    command_pb2.DELIVERY_STATE_EXPIRED,
     command_pb2.DELIVERY_STATE_CANCELLED,
-    command_pb2.DELIVERY_STATE_REJECTED,
     command_pb2.DELIVERY_STATE_INDETERMINATE,
 )
 
@@ -120,7 +100,7 @@ group = Verbs(
     "command",
     help="Send commands to nodes.\n\n"
     "Connect to the nodes' own controller or any upstream controller. The output includes the "
-    "command ID, which you can pass to `get command` to see the results.\n\n"
+    "command ID, which you can pass to `command results` to see the results.\n\n"
     "--dry-run sends nothing and shows how many nodes would receive the command. Nodes that are "
     "offline, or blocked by a freeze or by constraints, receive the command later unless it expires "
     "first. Isolated nodes reject it.\n\n"
@@ -156,9 +136,27 @@ def _check_wait_conditions(client: Client, name: str, conditions: Sequence[str])
 
 
 add_wait(COMMANDS, "done=true", _check_wait_conditions, current=False)
+_wait_options = combined(
+    option(
+        "--wait-for-bundles",
+        "Also wait for nodes behind an air gap. By default, the wait ends when only those remain, with exit code 13 "
+        "if all others have succeeded.",
+    ),
+    option(
+        "--wait-timeout DURATION",
+        "How long to wait for results. On timeout, the exit code is 7 and the command keeps running. Default: until "
+        "the command has expired, and no node is running it.",
+        type=parse_duration,
+    ),
+)
 _issue_options = combined(
     click.argument("nodes", nargs=-1, metavar="[NODE]..."),
     options.target_options,
+    option(
+        "--failed-in COMMAND",
+        "Select the nodes where an earlier command is FAILED, REJECTED or EXPIRED. Nodes where it may have succeeded "
+        "are left out.",
+    ),
     option(
         "--at-most-once",
         "Never resend the command. By default, it is resent on every reconnect until the node has received it.",
@@ -173,14 +171,11 @@ _issue_options = combined(
         "or 14d if it has none.",
         type=parse_duration,
     ),
-    option("--wait", "Wait for all targets to finish. Exits with code 1 if any target does not succeed."),
     option(
-        "--wait-timeout DURATION",
-        "Timeout for --wait. On timeout, the exit code is 7 and the command keeps running. Default: "
-        f"{WAIT_MARGIN_S:g}s after the command's expiry or its last expected result, whichever is "
-        "later.",
-        type=parse_duration,
+        "--wait",
+        "Print each node's result as it arrives, and then a summary. Exits with code 1 if any target does not succeed.",
     ),
+    _wait_options,
     options.reason_option,
     options.write_options,
 )
@@ -190,6 +185,10 @@ _override_option = option("--override-constraints REASON", options.OVERRIDE_HELP
 def _issue_command(session: Session, action: command_pb2.Action, option_values: dict[str, Any]) -> None:
     """Sends an action to the selected nodes, handling confirmation, --dry-run and --wait."""
     nodes, domain = option_values["nodes"], option_values["domain"]
+    if (failed_in := option_values["failed_in"]) is not None:
+        if nodes or domain or option_values["filter"]:
+            raise BadInput("--failed-in cannot be combined with node names, --domain or --filter")
+        nodes = _find_failed_nodes(session, options.full_name(COMMANDS.names, failed_in, COMMANDS.list_command))
     if bool(nodes) == bool(domain or option_values["filter"]):
         raise BadInput(
             "no target nodes specified" if not nodes else "node names cannot be combined with --domain or --filter",
@@ -213,65 +212,39 @@ def _issue_command(session: Session, action: command_pb2.Action, option_values: 
             f"the command would be sent to {format_count(reply.command.target_count, 'node')}; nothing was sent"
         )
         return
-    if option_values["wait"]:
-        wait_timeout = option_values["wait_timeout"]
-        _wait_for_command(
-            session,
-            reply.command,
-            duration_seconds(wait_timeout) if wait_timeout else estimate_completion_s(reply.command) + WAIT_MARGIN_S,
-        )
+    if option_values["wait"] or option_values["wait_for_bundles"]:
+        session.output.note(_format_issued_message(reply.command))
+        _follow_results(session, reply.command, option_values)
         return
     present_write(session, reply, _format_issued_message(reply.command))
-    session.output.note(f"to watch its progress, run: souverixctl get command {reply.command.id} -w")
+    session.output.note(f"for the results, run: souverixctl command results {reply.command.id}")
+
+
+def _find_failed_nodes(session: Session, name: str) -> list[str]:
+    """Returns the nodes for --failed-in, and names those that it leaves out. Raises `NotFound` if there are none."""
+    request = command_pb2.ListDeliveriesRequest(name=name, states=[*_FAILED_STATES, *_UNCERTAIN_STATES])
+    failed_nodes: list[str] = []
+    omitted_nodes: dict[str, list[str]] = {}
+    for delivery in session.connection.fetch_all(request).deliveries:
+        if delivery.state in _FAILED_STATES:
+            failed_nodes.append(delivery.node)
+        else:
+            omitted_nodes.setdefault(enum_field_name(delivery, "state"), []).append(delivery.node)
+    for state, nodes in omitted_nodes.items():
+        session.output.warn(f"--failed-in leaves out {format_nodes(nodes)}, where the command is {state}")
+    if not failed_nodes:
+        raise NotFound(f"command {options.short_name(name)} has not failed on any node; nothing was sent")
+    return failed_nodes
+
+
+def _follow_results(session: Session, command: command_pb2.Command, option_values: Mapping[str, Any]) -> None:
+    timeout = option_values["wait_timeout"]
+    timeout_s = None if timeout is None else duration_seconds(timeout)
+    follow_results(session, command, timeout_s, waits_for_bundles=option_values["wait_for_bundles"])
 
 
 def _format_issued_message(command: command_pb2.Command) -> str:
     return f"command {command.id} issued to {format_count(command.target_count, 'node')}"
-
-
-def _watch_deliveries(
-    session: Session, command: command_pb2.Command, timeout_s: float | None = None
-) -> Iterator[tuple[command_pb2.WatchDeliveriesResponse, Counter[str]]]:
-    """Yields each delivery update with the counts of finished targets by state.
-
-    Stops when all targets have finished or `timeout_s` has elapsed.
-    """
-    final_states: dict[str, str] = {}
-    state_counts: Counter[str] = Counter()
-    for reply in session.connection.watch(command_pb2.WatchDeliveriesRequest(name=command.name), timeout_s):
-        delivery = reply.changed
-        if delivery.node in final_states:
-            state_counts -= Counter([final_states.pop(delivery.node)])
-        if delivery.state > command_pb2.DELIVERY_STATE_DISPATCHED:
-            final_states[delivery.node] = enum_field_name(delivery, "state")
-            state_counts[final_states[delivery.node]] += 1
-        yield reply, state_counts
-        if len(final_states) >= command.target_count and not reply.awaits_late_results:
-            return
-
-
-def _wait_for_command(session: Session, command: command_pb2.Command, timeout_s: float) -> None:
-    """Waits for a command to finish, showing progress, and then prints its deliveries.
-
-    For a command with many targets, only unsuccessful deliveries are printed. Raises ClientError unless all targets
-    succeeded.
-    """
-    session.output.note(_format_issued_message(command))
-    with session.output.progress() as progress:
-        task = progress.add_task(command.id, total=command.target_count or None)
-        for _, state_counts in _watch_deliveries(session, command, timeout_s):
-            progress.update(
-                task, completed=state_counts.total(), description=_format_counts(state_counts) or command.id
-            )
-    latest_command = _present_command(
-        session, command.name, only_failed=command.target_count > MAX_NODES_WITHOUT_PROMPT
-    )
-    if not latest_command.done:
-        raise WaitedTooLong(
-            f"command {command.id} did not finish within {format_duration(timeout_s)}",
-            f"the command is still in progress; to watch it, run: souverixctl get command {command.id} -w",
-        )
-    _require_success(latest_command)
 
 
 def _require_success(command: command_pb2.Command) -> None:
@@ -359,20 +332,40 @@ def collect_logs(session: Session, **option_values: Any) -> None:
 
 
 @group.command("run-script")
-@option("--script NAME", "Name of a script defined in the agent configuration.", required=True)
+@option("--script NAME", "Name of the script. `describe node` lists a node's scripts.", required=True)
+@script_options
 @_override_option
 @_issue_options
 @yes_option
 def run_script(session: Session, script: str, **option_values: Any) -> None:
-    """Run a script on nodes. The script must be allowed in each node's agent configuration.
+    """Run a script on nodes. Each node's owner must have allowed it.
 
-    The result contains the tail of the script's output. Use `describe command` to see the full result.
+    The result has the script's exit code, its output and its structured result, also if the script fails.
 
     \b
-    souverixctl command run-script a1-gw-1 --script clean-cache --wait
-    souverixctl command run-script --domain region-a --subtree --script clean-cache --at-most-once
+    souverixctl command run-script a1-gw-1 --script clean-cache --at-most-once --wait
+    souverixctl command run-script --domain shop --script diag/disks --param path=/var --read-only --wait
     """
-    _issue_command(session, command_pb2.Action(run_script=command_pb2.RunScript(script=script)), option_values)
+    if option_values["read_only"]:
+        option_values["yes"] = True  # It changes no node.
+    _issue_command(session, build_script_action(script, option_values), option_values)
+
+
+@group.command("results")
+@COMMANDS.argument
+@_wait_options
+def results(session: Session, name: str, **option_values: Any) -> None:
+    """Print a command's results, and wait for the remaining ones as --wait does.
+
+    Use it to resume after Ctrl-C, a timeout or a bundle import. Exits with code 1 if any target does not succeed.
+
+    \b
+    souverixctl command results 6f3c…
+    souverixctl command results 6f3c… --wait-for-bundles -o json
+    """
+    command = _fetch_command(session, name)
+    print_delivery_delays(session, command)
+    _follow_results(session, command, option_values)
 
 
 @group.command("cancel")
@@ -434,7 +427,7 @@ def describe_command(session: Session, name: str) -> None:
 def _watch_command(session: Session, name: str) -> None:
     command = _fetch_command(session, name)
     print_delivery_delays(session, command)
-    replies = (reply for reply, _ in _watch_deliveries(session, command))
+    replies = session.connection.watch(command_pb2.WatchDeliveriesRequest(name=name))
     listing.print_changes(session, replies, DELIVERY_COLUMNS)
     _require_success(_fetch_command(session, name))
 
@@ -443,24 +436,29 @@ def _fetch_command(session: Session, name: str) -> command_pb2.Command:
     return session.connection.call(command_pb2.GetCommandRequest(name=name)).command
 
 
-def _present_command(
-    session: Session, name: str, *, detailed: bool = False, only_failed: bool = False
-) -> command_pb2.Command:
-    """Prints a command and its deliveries, and returns the command. `only_failed` applies only to table output."""
+def _present_command(session: Session, name: str, *, detailed: bool = False) -> None:
+    """Prints a command and its deliveries."""
     command = _fetch_command(session, name)
-    request = command_pb2.ListDeliveriesRequest(name=name)
-    if only_failed and session.output.is_table:
-        request.states.extend(UNSUCCESSFUL_STATES)
-    deliveries = session.connection.fetch_all(request, 0)
+    deliveries = session.connection.fetch_all(command_pb2.ListDeliveriesRequest(name=name))
     if not session.output.is_table:
         session.output.document({"command": as_document(command), **as_document(deliveries)})
     elif detailed:
+        script_results = [
+            CommandResult.from_delivery(delivery)
+            for delivery in deliveries.deliveries
+            if delivery.HasField("script_result")
+        ]
+        for delivery in deliveries.deliveries:
+            delivery.ClearField("script_result")  # Output is unreadable as a field, so it follows in blocks.
         for message in (command, deliveries):
             present_details(session, message, message)
+        for result in script_results:
+            session.output.line()
+            print_result(session.output, result)
     else:
         show_table(session, COLUMNS, [command])
         if session.output.rows_only:
-            return command
+            return
         if command.HasField("cancel_time"):
             cancel_time, reason = (
                 format_time_with_age(command.cancel_time),
@@ -468,10 +466,8 @@ def _present_command(
             )
             session.output.line(f"cancellation requested {cancel_time} by {command.cancel_principal}: {reason}")
         session.output.line()
-        empty_note = "all nodes succeeded" if only_failed else "no deliveries recorded yet"
-        show_table(session, DELIVERY_COLUMNS, deliveries.deliveries, empty_note)
+        show_table(session, DELIVERY_COLUMNS, deliveries.deliveries, "no deliveries recorded yet")
         print_delivery_delays(session, command)
-    return command
 
 
 def format_delivery_delay(delay: command_pb2.CommandWait) -> str:
@@ -510,10 +506,3 @@ def print_delivery_delays(session: Session, command: command_pb2.Command) -> Non
     if len(delays) > MAX_DELAYS_SHOWN:
         omitted_text = format_count(len(delays) - MAX_DELAYS_SHOWN, "more delay")
         session.output.note(f"{omitted_text} not shown; see: souverixctl describe command {command.id}")
-
-
-def estimate_completion_s(command: command_pb2.Command) -> float:
-    """Returns the seconds from a command's issue time to its expiry or its last expected result, whichever is later."""
-    times = (command.expire_time, *(wait.result_time for wait in command.waits))
-    end_ms: int = max(timestamp.ToMilliseconds() for timestamp in times)
-    return max(0.0, (end_ms - command.issue_time.ToMilliseconds()) / 1000)

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from functools import partial
 
+import click
+
 from souverix.cli import options
 from souverix.cli.commands.fleet.policy_plan import preview_job
 from souverix.cli.commands.fleet.rollout_views import format_rollout_progress
 from souverix.cli.commands.fleet.rollouts import require_not_stopped
+from souverix.cli.commands.fleet.scripts import build_script_action, script_options
 from souverix.cli.commands.fleet.strategy import strategy_options
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import parse_duration
@@ -20,13 +23,17 @@ from souverix.settings.options import option
 from souverix.v1 import command_pb2, job_pb2
 
 
-def parse_action(text: str) -> command_pb2.Action:
+def _parse_action(context: click.Context, _: click.Parameter, text: str | None) -> command_pb2.Action | None:
     """Parses an action such as "restart", "restart gateway" or "run-script rotate-logs". Raises BadInput."""
-    name, _, argument = text.partition(" ")
+    name, _separator, argument = (text or "").partition(" ")
+    if name == "run-script" and argument:
+        return build_script_action(argument, context.params)
+    if context.params["script_parameters"] or context.params["read_only"]:
+        raise BadInput("--param and --read-only apply only to a script", "add --action 'run-script NAME'")
+    if text is None:
+        return None
     if name == "restart":
         return command_pb2.Action(restart=command_pb2.Restart(component=argument))
-    if name == "run-script" and argument:
-        return command_pb2.Action(run_script=command_pb2.RunScript(script=argument))
     raise BadInput(f"{text!r} is not a valid action", "use restart, 'restart COMPONENT' or 'run-script NAME'")
 
 
@@ -51,8 +58,9 @@ JOBS = Resource(
         option(
             "--action ACTION",
             "Action to run once on each node: restart (restarts the agent), 'restart COMPONENT' or 'run-script NAME'.",
-            type=parse_action,
+            callback=_parse_action,
         ),
+        script_options,
         options.node_filter_options("node_filter"),
         strategy_options,
         option(

@@ -1,0 +1,35 @@
+"""The options with which commands and jobs run a script."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from souverix.cli.documents import collect_assignments, split_assignment
+from souverix.settings.options import combined, option
+from souverix.v1 import command_pb2
+
+# The options are eager, so that the callback of a job's --action can read them.
+script_options = combined(
+    option(
+        "--param KEY=VALUE",
+        "Value of a script parameter. Repeatable. Values are audited, so do not pass secrets.",
+        "script_parameters",
+        multiple=True,
+        is_eager=True,
+    ),
+    option(
+        "--read-only",
+        "Run the script even during a freeze, outside maintenance windows and in quarantine. Nodes reject the script "
+        "unless it is declared read-only.",
+        is_eager=True,
+    ),
+)
+
+
+def build_script_action(script: str, option_values: Mapping[str, Any]) -> command_pb2.Action:
+    """Builds the action that runs a script with the values of `script_options`. Raises `BadInput`."""
+    parameters = collect_assignments(map(split_assignment, option_values["script_parameters"]))
+    return command_pb2.Action(
+        run_script=command_pb2.RunScript(script=script, parameters=parameters, read_only=option_values["read_only"])
+    )
