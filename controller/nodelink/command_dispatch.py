@@ -43,12 +43,12 @@ from controller.fleet.commands.messages import (
     get_command_subject,
     get_delivery_key,
 )
-from controller.fleet.commands.script_results import enforce_result_limit
 from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.desired.change_rules import check_levels, get_inherited_freezes
 from controller.fleet.lifecycle.transitions import accepts_command
 from controller.fleet.rollouts.exceptions import get_restrictions
 from controller.fleet.state_view import set_time
+from controller.nodelink.command_results import prepare_result
 from controller.nodelink.incidents import is_isolated
 from controller.nodelink.link import Link
 from controller.nodelink.links import Links
@@ -124,7 +124,7 @@ class Dispatcher:
 
     def on_result(self, link: Link, result: nodelink_pb2.CommandResult) -> None:
         """Queues a node's command result for processing."""
-        enforce_result_limit(self._replica.state, link.domain, result)
+        prepare_result(self._replica, link.domain, result)
         answer = answer_from_result(result)
         if answer is not None:
             target = DeliveryTarget(link.domain, result.command_id, link.node)

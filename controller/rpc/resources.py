@@ -69,6 +69,10 @@ class ResourceMethods(ServicePart, Generic[M]):
     def check(self, spec: Any) -> None:
         """Validates a spec. Raises `InvalidWrite`."""
 
+    async def complete(self, domain: str, spec: Any) -> Any:
+        """Returns the spec to store for a new resource, with the fields that the controller sets."""
+        return spec
+
     def preserve_fields(self, request: Any, old: Any, new: Any) -> None:
         """Copies fields that must survive an update from the `old` spec to the `new` spec."""
 
@@ -104,6 +108,7 @@ class ResourceMethods(ServicePart, Generic[M]):
         if not request.HasField("spec"):
             raise InvalidField("spec", "is required")
         self._validate(request.spec)
+        spec = await self.complete(domain, request.spec)
 
         def decide(context: WriteContext) -> None:
             check_domain(context.proposal, domain)
@@ -112,7 +117,7 @@ class ResourceMethods(ServicePart, Generic[M]):
                 raise AlreadyExists(f"{name} already exists; update it or choose another ID", subject=name)
             now = timestamp(context.proposal.wall_ms)
             context.write(domain, subject, EXISTENCE, records_pb2.Existence(exists=True, time=now))
-            context.write(domain, subject, self.kind.aspect, request.spec)
+            context.write(domain, subject, self.kind.aspect, spec)
 
         return await self.write(request, caller, domain, subject, decide)
 

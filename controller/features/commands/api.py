@@ -10,6 +10,7 @@ from google.protobuf.message import Message
 
 from controller.auth.authorizer import DomainVisibility, is_always_visible
 from controller.auth.caller import Caller
+from controller.features.commands.outputs import read_delivery
 from controller.features.commands.targets import find_matching_nodes, forecast_targets
 from controller.features.commands.waits import DeliveryForecaster
 from controller.features.nodes.reads import take_node_snapshot
@@ -27,6 +28,7 @@ from controller.fleet.commands.messages import (
     list_targets,
 )
 from controller.fleet.commands.targets import resolve_targets
+from controller.fleet.rollouts.jobs import JOB_KIND
 from controller.fleet.state_view import StateView, is_retired
 from controller.fleet.twin.fields import check_text, parse_resource_id
 from controller.fleet.twin.hops import estimate_air_gap_delay_ms, is_behind_air_gap
@@ -219,6 +221,8 @@ class CommandService(ServicePart):
         in_scope = domain_filter(self._replica, request)
         is_visible = self._replica.authorizer.build_visibility_predicate(caller)
         commands, after = self._state.table.commands, parse_page(request).after
+        if request.job:
+            JOB_KIND.parse_name(request.job)
         # Most commands succeed, so a node's index is the more selective one for that state.
         prefers_node_index = request.node and command_pb2.DELIVERY_STATE_SUCCEEDED in request.states
         if request.states and not prefers_node_index:
@@ -232,7 +236,7 @@ class CommandService(ServicePart):
                 # Check before filtering, because a stale delivery can also be the reason for omitting a command.
                 domains = filter(is_visible, commands.find_domains(get_command_subject(command_id)))
                 require_current_domains(get_current_freshness(self._replica), domains)
-            return self._get_if_matching(request, command_id, in_scope, is_visible)
+            return self._get_if_matching(request, caller, command_id, in_scope, is_visible)
 
         reply: command_pb2.ListCommandsResponse = await paginate_in_slices(
             request,
@@ -259,7 +263,7 @@ class CommandService(ServicePart):
             }
 
         def get_if_matching(key: str) -> command_pb2.Delivery | None:
-            delivery = get_delivery(self._state, targets[key])
+            delivery = read_delivery(self._replica, caller, targets[key])
             return delivery if not request.states or delivery.state in request.states else None
 
         reply: command_pb2.ListDeliveriesResponse = paginate(request, sorted(targets), get_if_matching)
@@ -276,7 +280,7 @@ class CommandService(ServicePart):
         replica, command_id = self._replica, parse_resource_id(request.name, "commands")
         command = _require_command(self._state, command_id)
         target_count, has_logs = command.target_count, command.action.HasField("collect_logs")
-        view = _DeliveryView(self._state, command_id)
+        view = _DeliveryView(replica, caller, command_id)
         watch, progress = Watch(replica, view, request), _ClientProgress(self._state, view)
         if request.resume_token:  # The client already has the deliveries that are not sent again.
             for node in view.items():
@@ -322,11 +326,15 @@ class CommandService(ServicePart):
     def _get_if_matching(
         self,
         request: command_pb2.ListCommandsRequest,
+        caller: Caller,
         command_id: str,
         in_scope: Callable[[str], bool],
         is_visible: DomainVisibility,
     ) -> command_pb2.Command | None:
         """Returns the command if it matches the list's filters, otherwise None."""
+        records = iter_command_records(self._state, command_id)
+        if request.job and not any(write.body().job == request.job for _, write in records):
+            return None
         targets = list_targets(self._state, command_id) if request.node else []
         node_target = next(
             (
@@ -340,7 +348,7 @@ class CommandService(ServicePart):
             return None
         command = _require_command(self._state, command_id, is_visible=is_visible)
         if node_target is not None:
-            command.delivery.CopyFrom(get_delivery(self._state, node_target))
+            command.delivery.CopyFrom(read_delivery(self._replica, caller, node_target))
         # The field number of each count equals the enum value of its delivery state.
         states = {field.number for field, _ in command.deliveries.ListFields()}
         return command if not request.states or states.intersection(request.states) else None
@@ -369,8 +377,10 @@ class CommandService(ServicePart):
 class _DeliveryView:
     """The watch view of one command's deliveries. Items are identified by node ID."""
 
-    def __init__(self, state: FederationState, command_id: str) -> None:
-        self._state = state
+    def __init__(self, replica: Replica, caller: Caller, command_id: str) -> None:
+        self._replica = replica
+        self._caller = caller
+        self._state = replica.state
         self._command_id = command_id
         self._subject = get_command_subject(command_id)
         self._targets: dict[str, DeliveryTarget] = {}
@@ -397,7 +407,7 @@ class _DeliveryView:
 
     def show(self, item: str) -> command_pb2.Delivery:
         """Returns a node's delivery."""
-        return get_delivery(self._state, self._targets[item])
+        return read_delivery(self._replica, self._caller, self._targets[item])
 
     def get_domain(self, item: str) -> str:
         """Returns the domain in which the command targets a node."""

@@ -12,13 +12,13 @@ from controller.features.rollouts.access import resolve_domain_rollout, takes_pa
 from controller.features.rollouts.rollout import read_rollout, read_rollout_record
 from controller.features.rollouts.status import build_rollout_message, parse_domain_rollout_name
 from controller.fleet.assignment.redundancy_groups import find_group_rule
-from controller.fleet.resource import POLICY, ResourceKind
+from controller.fleet.resource import POLICY
 from controller.fleet.revisions import decisions
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
 from controller.fleet.rollouts.controls import draft_policy_action, draft_user_stop
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.exceptions import DEFAULT_TTL_MS, MAX_GROUPS, MAX_TTL_MS, exception_key
-from controller.fleet.rollouts.jobs import DAY_MS, Job, read_job
+from controller.fleet.rollouts.jobs import DAY_MS, JOB_KIND, Job, read_job
 from controller.fleet.rollouts.local_control import LOCAL_ACTIONS, draft_local_action
 from controller.fleet.state_view import StateView, find_node_placement, get_authority_table, timestamp
 from controller.fleet.twin.domain import check_domain
@@ -30,8 +30,6 @@ from controller.rpc.admission.freeze_checks import authorize_exception
 from controller.rpc.services import ServicePart
 from controller.rpc.writes import write
 from federation.errors import InvalidField, NotFound, WrongState
-from federation.events.aspects import JOB
-from souverix.v1 import job_pb2
 from souverix.v1.rollout_pb2 import (
     ROLLOUT_ACTION_ABORT,
     ROLLOUT_ACTION_APPROVE,
@@ -45,8 +43,6 @@ from souverix.v1.rollout_pb2 import (
     ControlRolloutResponse,
     RolloutException,
 )
-
-_JOB = ResourceKind(job_pb2.Job, "jobs", JOB)
 
 #: These actions only protect the fleet, so a disconnected controller needs no autonomy for them.
 _STOP_ACTIONS = (ROLLOUT_ACTION_PAUSE, ROLLOUT_ACTION_ABORT)
@@ -63,8 +59,8 @@ class RolloutControl(ServicePart):
         Raises `InvalidField`, `NotFound`, `EtagMismatch`, `AccessDenied` if an author tries to approve or the caller
         may not override a freeze, and `WrongState` if the action does not apply.
         """
-        is_job = request.name.split("/")[2:3] == [_JOB.collection]
-        kind = _JOB if is_job else POLICY
+        is_job = request.name.split("/")[2:3] == [JOB_KIND.collection]
+        kind = JOB_KIND if is_job else POLICY
         _validate(request, is_job=is_job)
         domain_rollout, method = parse_domain_rollout_name(request.name), method_for_request(request)
         if request.action in LOCAL_ACTIONS:

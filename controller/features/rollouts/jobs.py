@@ -11,27 +11,27 @@ from controller.features.nodes.reads import take_node_snapshot
 from controller.features.rollouts.groups import group_warnings
 from controller.features.rollouts.plan import coverage_warnings, filter_warnings, plan_rollout, site_warnings
 from controller.features.rollouts.status import build_rollout_message
-from controller.features.rollouts.waves import check_filter, check_strategy
+from controller.features.rollouts.waves import Rows, check_filter, check_strategy
 from controller.fleet.commands.issuing import check_action
-from controller.fleet.resource import ResourceKind
-from controller.fleet.rollouts.jobs import DAY_MS, DEFAULT_TTL_MS, MAX_TTL_MS, read_job
+from controller.fleet.commands.script_results import SMALL_RESULT_BYTES, choose_result_limit
+from controller.fleet.rollouts.jobs import DAY_MS, DEFAULT_TTL_MS, JOB_KIND, MAX_TTL_MS, read_job
 from controller.fleet.state_view import StateView, set_time
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_size
 from controller.fleet.twin.hops import estimate_air_gap_delay_ms
 from controller.readmodel.filter import build_rollout_filter
+from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import get_current_freshness
 from controller.rpc.request_fields import check_enums
 from controller.rpc.resources import ResourceMethods
 from federation.errors import InvalidField
-from federation.events.aspects import JOB
 from souverix.v1 import job_pb2
 
 
 class JobMethods(ResourceMethods[job_pb2.Job]):
     """Implements JobService on one replica."""
 
-    kind = ResourceKind(job_pb2.Job, "jobs", JOB)
+    kind = JOB_KIND
 
     def check(self, spec: job_pb2.JobSpec) -> None:
         """Validates a job spec. Raises `InvalidWrite` with the path of the invalid field."""
@@ -58,6 +58,26 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
             request.spec.ttl.FromMilliseconds(min(DEFAULT_TTL_MS + delay_ms, MAX_TTL_MS))
         return await super().create(request, caller)
 
+    async def complete(self, domain: str, spec: job_pb2.JobSpec) -> job_pb2.JobSpec:
+        """Adds a script's result limit. It is stored, because a zone cannot count the job's nodes in other zones."""
+        stored = job_pb2.JobSpec()
+        stored.CopyFrom(spec)
+        stored.ClearField("max_result_bytes")
+        if spec.action.HasField("run_script"):
+            _, rows = await self._select_nodes(domain, spec)
+            # If no node matches here, the targets are in domains whose nodes this controller cannot select.
+            stored.max_result_bytes = choose_result_limit(len(rows)) if len(rows) else SMALL_RESULT_BYTES
+        return stored
+
+    async def _select_nodes(self, domain: str, spec: job_pb2.JobSpec) -> tuple[Snapshot, Rows]:
+        """Returns a snapshot of a job's subtree, and the rows that the job's filter selects."""
+        replica = self._replica
+        await replica.nodes.catch_up()
+        subtree = self._state.authority.list_subtree(domain)
+        snapshot = take_node_snapshot(replica, get_current_freshness(replica), subtree)
+        rows = np.flatnonzero(snapshot.columns.in_domains(set(subtree)))
+        return snapshot, rows[build_rollout_filter(spec.node_filter, domain)(snapshot, rows)]
+
     def fill_computed_fields(self, resource: job_pb2.Job, state_view: StateView, subject: str) -> None:
         """Adds the job's deadline and progress."""
         if job := read_job(state_view, resource.name):
@@ -74,11 +94,7 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
         check_enums(request)
         self._validate(spec)
         check_domain(state, domain)
-        await replica.nodes.catch_up()
-        subtree = state.authority.list_subtree(domain)
-        snapshot = take_node_snapshot(replica, get_current_freshness(replica), subtree)
-        rows = np.flatnonzero(snapshot.columns.in_domains(set(subtree)))
-        rows = rows[build_rollout_filter(spec.node_filter, domain)(snapshot, rows)]
+        snapshot, rows = await self._select_nodes(domain, spec)
         plan, blockers = plan_rollout(state, snapshot, request.name, spec.strategy, rows)
         if spec.strategy.needs_approval:
             blockers.append("the job requires another user's approval")

@@ -42,7 +42,7 @@ from controller.fleet.assignment.record import Step, find_step, find_step_in_pro
 from controller.fleet.assignment.report import read_latest_report
 from controller.fleet.assignment.states import StepObservation
 from controller.fleet.commands.delivery import DeliveryTarget
-from controller.fleet.commands.messages import get_delivery
+from controller.fleet.commands.messages import get_command_subject, get_delivery
 from controller.fleet.desired.change_rules import check_levels
 from controller.fleet.revisions.sites import list_connected_subtree
 from controller.fleet.rollouts.strategy import disruption_budget
@@ -360,7 +360,10 @@ class _DomainReport(NamedTuple):
             case "overridden":
                 node.reason = f"overridden by {policy_status.overridden_by}"
             case _:
-                node.reason = self._get_step_reason(node)
+                assignment = read_assignment(self.state, node.domain, f"nodes/{node.node}")
+                step = find_step(assignment, domain_rollout.name) or Step()
+                node.reason = self._get_step_reason(node, step)
+                node.command = step.command_id and get_command_subject(step.command_id)
         return node
 
     def _explain_wait(self, index: int, node_class: NodeClass) -> str:
@@ -406,10 +409,9 @@ class _DomainReport(NamedTuple):
             return "the node does not match the strategy's condition"
         return "; ".join(dict.fromkeys(reasons))
 
-    def _get_step_reason(self, node: rollout_pb2.RolloutNode) -> str:
+    def _get_step_reason(self, node: rollout_pb2.RolloutNode, step: Step) -> str:
         """Returns the reason for the state of a node's rollout step, with any details that the node reported."""
         state, subject, detail = self.state, f"nodes/{node.node}", ""
-        step = find_step(read_assignment(state, node.domain, subject), self.rollout.domain_rollout.name) or Step()
         if node.state == "draining":
             detail = find_drain_reason(step, read_latest_report(state, node.domain, subject))
         elif node.state in ("updating", "silent"):

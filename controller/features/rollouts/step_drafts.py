@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from controller.features.rollouts.counts import NODE_STATES, count_nodes
 from controller.features.rollouts.groups import find_group_blocking_rollout
 from controller.features.rollouts.nodes import StepStart
-from controller.features.rollouts.rollout import Rollout
+from controller.features.rollouts.rollout import Rollout, read_rollout_record
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.record import find_step, write_assignment
 from controller.fleet.assignment.redundancy_groups import find_group, find_group_rule, is_observed
@@ -15,6 +16,7 @@ from controller.fleet.assignment.states import BROKEN_PHASES, UNAVAILABLE
 from controller.fleet.assignment.stepping import StartResult, start_job_step, start_step
 from controller.fleet.commands.issuing import MAX_TTL_S, derive_command_id
 from controller.fleet.commands.messages import get_command_subject
+from controller.fleet.commands.script_results import choose_result_limit
 from controller.fleet.connectivity.schedule import max_connection_gap_ms
 from controller.fleet.lifecycle.transitions import accepts_desired_state
 from controller.fleet.rollouts.jobs import Job
@@ -111,6 +113,8 @@ def start_job_steps(
         return
     links = (LINK_STATE.read(proposal, domain, f"nodes/{node_id}") for node_id in nodes)
     ttl_ms = get_step_limits(rollout.strategy).timeout_ms + max(map(max_connection_gap_ms, links))
+    # The job's filter can match more nodes than it did when the job was created.
+    known_count = count_nodes(read_rollout_record(proposal, rollout.domain_rollout, domain).waves, *NODE_STATES)
     command = records_pb2.CommandRecord(
         command_id=command_id,
         action=job.spec.action,
@@ -122,7 +126,7 @@ def start_job_steps(
         issuing_controller=controller,
         reason=job.name,
         job=job.name,
-        max_result_bytes=job.spec.max_result_bytes,
+        max_result_bytes=min(job.spec.max_result_bytes, choose_result_limit(max(known_count, len(nodes)))),
     )
     proposal.write(domain, get_command_subject(command_id), COMMAND, command, principal=principal)
 

@@ -17,7 +17,7 @@ from controller.fleet.commands.delivery import (
     DeliveryTarget,
     Semantics,
 )
-from controller.fleet.commands.script_results import clamp_result_limit
+from controller.fleet.commands.script_results import clamp_result_limit, withhold_output
 from controller.fleet.state_view import StateView, get_subject_domains, is_retired, optional_ms, set_time, timestamp
 from federation.events.aspects import COMMAND, COMMAND_CANCEL, DELIVERY
 from federation.events.clock import hlc_to_ms
@@ -176,9 +176,6 @@ def answer_from_result(result: nodelink_pb2.CommandResult) -> CommandAnswer | No
     if output is not None:
         remove_invalid(output)
     script_result = result.script_result if result.HasField("script_result") else None
-    if script_result is not None:
-        remove_invalid(script_result)
-        script_result.output_withheld = False
     return CommandAnswer(state, output, error, script_result)
 
 
@@ -235,7 +232,7 @@ def get_delivery_record(state_view: StateView, key: Key[command_pb2.Delivery]) -
 
 
 def get_delivery(state_view: StateView, target: DeliveryTarget) -> command_pb2.Delivery:
-    """Returns the status of a command's delivery to one node.
+    """Returns the status of a command's delivery to one node, without a script's output.
 
     A delivery with no local record is PENDING. An unfinished delivery in a retired domain is INDETERMINATE.
     """
@@ -252,6 +249,8 @@ def get_delivery(state_view: StateView, target: DeliveryTarget) -> command_pb2.D
     )
     if delivery.state not in FINISHED and is_retired(state_view, target.domain):
         delivery.state, delivery.reason = command_pb2.DELIVERY_STATE_INDETERMINATE, "DOMAIN_RETIRED"
+    if delivery.HasField("script_result"):
+        withhold_output(delivery.script_result)
     return delivery
 
 

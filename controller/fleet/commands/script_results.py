@@ -6,6 +6,7 @@ from typing import Final
 
 from controller.fleet.state_view import StateView
 from federation.events.aspects import COMMAND
+from federation.events.invalid_values import remove_invalid
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import script_pb2
 
@@ -51,7 +52,7 @@ def enforce_result_limit(state_view: StateView, domain: str, result: nodelink_pb
     limit_bytes, reported = clamp_result_limit(command.max_result_bytes), result.script_result
     if reported.ByteSize() <= limit_bytes + RESULT_OVERHEAD_BYTES:
         return
-    kept = _copy_status(reported)
+    kept = copy_status(reported)
     kept.stdout_dropped_bytes = len(reported.stdout.encode())
     kept.stderr_dropped_bytes = len(reported.stderr.encode())
     if reported.HasField("json"):
@@ -59,13 +60,20 @@ def enforce_result_limit(state_view: StateView, domain: str, result: nodelink_pb
     reported.CopyFrom(kept)
 
 
+def sanitize_result(result: script_pb2.ScriptResult) -> None:
+    """Removes invalid values, and the fields that only a controller may set, from a node's result in place."""
+    remove_invalid(result)
+    for name in ("output_withheld", "restricting_domain", "encrypted_output"):
+        result.ClearField(name)
+
+
 def withhold_output(result: script_pb2.ScriptResult) -> None:
     """Reduces a result, in place, to how the script ended."""
-    result.CopyFrom(_copy_status(result))
+    result.CopyFrom(copy_status(result))
     result.output_withheld = True
 
 
-def _copy_status(result: script_pb2.ScriptResult) -> script_pb2.ScriptResult:
+def copy_status(result: script_pb2.ScriptResult) -> script_pb2.ScriptResult:
     """Copies only the fields that are known to contain no output, so that a new field is withheld by default."""
     status = script_pb2.ScriptResult(signal=result.signal[:_MAX_SIGNAL_CHARACTERS], timed_out=result.timed_out)
     if result.HasField("exit_code"):
