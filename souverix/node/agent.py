@@ -31,6 +31,7 @@ from souverix.node.link.proof import build_proof
 from souverix.node.link.replay import Replay
 from souverix.node.link.schedule import ConnectionSchedule, Renew, skip_renewal
 from souverix.node.logs import EventLog
+from souverix.node.scripts.runner import Scripts
 from souverix.node.settings import Settings
 from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.configuration import ConfigurationStore
@@ -55,7 +56,6 @@ from souverix.node.work.pins import OfferedRotations
 from souverix.node.work.prefetch import Prefetcher
 from souverix.node.work.received_secrets import ReceivedSecrets
 from souverix.node.work.reporter import Reporter
-from souverix.node.work.scripts import Scripts
 from souverix.payloads.download import download
 from souverix.tasks import first_done
 from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
@@ -196,7 +196,7 @@ class Agent:
         sent_secrets = ReceivedSecrets(configuration, self._components, credentials, settings.secrets_directory)
         self._applier = Applier(self._reporter, self._components, fetch_now, self._is_linked, sent_secrets)
         hooks = DecommissionHooks(settings.decommissioning, state_dir, node)
-        scripts = Scripts(settings.scripts, state_dir)
+        scripts = Scripts(settings, state_dir)
         workers = Workers(self._applier, hooks, scripts, logs, self._restart)
         self._commands = Commands(self._ledger, workers, self._on_result_ready, telemetry)
         telemetry.gauge(BACKLOG, lambda: [(self._backlog.waiting,)])

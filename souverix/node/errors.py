@@ -47,6 +47,10 @@ class CommandRejected(AgentError):
     """The node rejected a command without changing anything. The command's issuer must act."""
 
 
+class ScriptInterrupted(AgentError):
+    """A script may have started, but a shutdown stopped it or its outcome was lost. It is no longer running."""
+
+
 class UpdateFailed(AgentError):
     """A component could not be updated to its desired state. The message describes its current state."""
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 from souverix.node.errors import SettingsInvalid
+from souverix.node.scripts.settings import ScriptSettings
 from souverix.node.updates.declaration import ApplicationSettings, ComponentName, Components, SecretsDirectory
 from souverix.payloads.link_limits import LinkLimits
 from souverix.settings.addresses import Address, find_port_conflicts, is_loopback, parse_host
@@ -141,16 +142,15 @@ class Settings:
     #: The components that Souverix configures and updates on this node (docs/use/applications.md).
     components: Components = field(default_factory=dict)
     applications: ApplicationSettings = field(default_factory=ApplicationSettings)
-    #: Whether components are updated by a separate systemd service (deploy/systemd/souverix-updates.service). If false,
-    #: the agent runs the updater service as a child process.
+    #: Whether a separate systemd service (deploy/systemd/souverix-updates.service) updates components and runs scripts.
+    #: If false, both happen in child processes of the agent.
     use_updater_service: bool = False
     #: The tmpfs directory for files that contain secrets, used if the node's keys are in a TPM. A separate updater
     #: service appends "-updates". Defaults to /run/NAME-secrets, where NAME is the state directory's name.
     secrets_directory: SecretsDirectory = ""
     uplink: LinkLimits = field(default_factory=LinkLimits)
     decommissioning: DecommissioningSettings = field(default_factory=DecommissioningSettings)
-    #: Scripts that operators may run on this node, by name (docs/use/commands.md).
-    scripts: Annotated[dict[_Id, _File], _ENTRY_LIMIT] = field(default_factory=dict)
+    scripts: ScriptSettings = field(default_factory=ScriptSettings)
     #: Logs that operators may collect, as file paths or systemd unit names.
     logs: Annotated[tuple[_Log, ...], max_entries(16)] = ()
     tunnels: TunnelSettings = field(default_factory=TunnelSettings)

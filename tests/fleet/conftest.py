@@ -9,6 +9,7 @@ import pytest
 
 from tests.fleet.fleet import Fleet
 from tests.fleet.runtime import simulated_hosts
+from tests.fleet.scripts import SimulatedScripts
 from tests.fleet.sites import Sites
 
 
@@ -24,3 +25,9 @@ def fleet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Fleet]:
 def sites(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> Sites:
     """Adds nodes with a simulated SIP daemon to the fleet."""
     return Sites(fleet, monkeypatch)
+
+
+@pytest.fixture
+def scripts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SimulatedScripts:
+    """Gives the fleet's nodes scripts that run on the virtual clock."""
+    return SimulatedScripts(tmp_path / "scripts", monkeypatch)

@@ -20,6 +20,7 @@ from tests.process.rollout_sites import federation as federation
 from tests.process.rollout_sites import site as site
 from tests.process.shipped_updaters import wrap_updater
 from tests.process.updated_nodes import CHECK, TOP, AgentSite, Node, Rollout
+from tests.support.builders.scripts import write_script
 from tools.lab.waiting import eventually, wait_until
 
 #: A rollout with this condition skips a node until its door is open.
@@ -125,11 +126,9 @@ def test_an_aborted_revision_cannot_be_resumed(site: AgentSite) -> None:
 
 
 def test_a_node_that_moves_does_not_run_a_script_again(site: AgentSite, tmp_path: Path) -> None:
-    runs, settings = tmp_path / "runs", "[scripts]\n"
+    runs, settings = tmp_path / "runs", f'scripts.directories = ["{tmp_path}/scripts"]\n'
     for name in ("first", "second"):
-        (tmp_path / name).write_text(f"#!/bin/sh\necho {name} >> {runs}\n")
-        (tmp_path / name).chmod(0o755)
-        settings += f'{name} = "{tmp_path / name}"\n'
+        write_script(tmp_path / "scripts", name, f"echo {name} >> {runs}")
     node, shop = site.add_node(settings=settings), f"{site.domain}-shop"
     site.ctl("create", "domain", shop, "--parent", site.domain)
     site.await_reports()

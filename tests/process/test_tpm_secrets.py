@@ -16,6 +16,7 @@ from souverix.trust.errors import SecretUnreadable
 from souverix.trust.identity import Kind
 from tests.process.ctl import Ctl
 from tests.process.secret_search import files_leaking
+from tests.support.builders.scripts import write_script
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.swtpm import Swtpm
@@ -29,7 +30,7 @@ POLICY = "components: {app: {configuration: {souverix/files: {app.conf: '{{ valu
 SETTINGS = """
 secrets_directory = "{tmpfs}"
 component_type = "host"
-scripts.tell = "{app}/tell"
+scripts.directories = ["{scripts}"]
 [components.app]
 updater = "files"
 environment = {{ DIRECTORY = "{app}", RESTART = "cat config/app.conf && echo >> starts" }}
@@ -44,10 +45,9 @@ def test_a_copied_disk_reveals_no_secret(tmp_path: Path, tmpfs_path: Path, new_t
     disk, tmpfs, tpm = tmp_path / "disk", tmpfs_path / "run", new_tpm()
     app, state, settings = disk / "app", disk / f"agent-{NODE}", disk / "node.toml"
     app.mkdir(parents=True)
-    settings.write_text(SETTINGS.format(app=app, tmpfs=tmpfs))
+    settings.write_text(SETTINGS.format(app=app, scripts=disk / "scripts", tmpfs=tmpfs))
     document, rendered = state / "config/host.json", app / "config/app.conf"
-    (app / "tell").write_text(f"#!/bin/sh\ncat {document} {rendered}")
-    (app / "tell").chmod(0o755)
+    write_script(disk / "scripts", "tell", f"cat {document} {rendered}")
     plans = [DomainPlan(ZONE, log="sqlite")]
     lab = LocalFederation(disk, plans)
 

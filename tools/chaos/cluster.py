@@ -35,10 +35,12 @@ REPLICAS = {
 #: The same, including the site's only replica.
 ALL_REPLICAS = REPLICAS | {f"{SITE}/r1": (SITE, 1)}
 
-#: The most scripts that an agent accepts. A script learns only its own name, so each command needs a separate name.
+#: The most commands that a run issues to one node.
 COMMANDS_PER_NODE = 64
 #: The script keeps running after its side effect, so that faults hit commands in progress.
-SCRIPT = '#!/bin/sh\necho "$1" >> "$0.log"\nsleep 2\n'
+SCRIPT = '#!/bin/sh\necho "$SOUVERIX_PARAM_KEY" >> "$0.log"\nsleep 2\n'
+SCRIPT_NAME = "record"
+DECLARATION = 'description = "Records that a command has started."\n[parameters.key]\n'
 
 #: The limit for every wait. It only ends a run that is stuck, so it is far above what a busy machine needs.
 PATIENCE_S = 300.0
@@ -54,7 +56,7 @@ class Retry(Protocol):
 
 
 def command_key(node: str, number: int) -> str:
-    """Returns the key of one of a node's commands, which is also the name of its script."""
+    """Returns the key of one of a node's commands, which its script receives as a parameter."""
     return f"{node}-command-{number}"
 
 
@@ -74,7 +76,7 @@ class Cluster:
         self.links: dict[str, list[LinkProxy]] = {}
         self._controller_module = "tools.chaos.planted.controller" if planted else "controller.main"
         self._agent_module = "tools.chaos.planted.agent" if planted else "souverix.node.main"
-        self._script = directory / "script"
+        self._script = directory / "scripts" / SCRIPT_NAME
         self._backup = directory / "backup.tar.age"
 
     @contextmanager
@@ -87,6 +89,9 @@ class Cluster:
                 self.links[name] = [proxies.enter_context(LinkProxy(address)) for address in addresses]
                 return [proxy.endpoint for proxy in self.links[name]]
 
+            self._script.parent.mkdir(mode=0o755)
+            self._script.with_suffix(".toml").touch(mode=0o644)
+            self._script.with_suffix(".toml").write_text(DECLARATION)
             self._script.write_text(SCRIPT)
             self._script.chmod(0o755)
             self._script.with_suffix(".log").touch()
@@ -126,7 +131,7 @@ class Cluster:
         federation, node = self.federation, NODES[domain]
         settings = {
             "enrollment": [federation.enrollment_address(domain, n) for n in replicas_of(domain).values()],
-            "scripts": {command_key(node, n): str(self._script) for n in range(COMMANDS_PER_NODE)},
+            "scripts": {"directories": [str(self._script.parent)]},
         }
         config = federation.directory / f"{node}.toml"
         config.write_text(tomlkit.dumps(settings))

@@ -41,7 +41,7 @@ def snapshot(cluster: Cluster, replica: str) -> Snapshot:
     return Snapshot(
         replica,
         policies={policy.id: f"{policy.spec.version} {policy.etag}" for policy in policies if policy.domain != SITE},
-        commands={command.action.run_script.script: _delivery_state(command) for command in commands},
+        commands={command.action.run_script.parameters["key"]: _delivery_state(command) for command in commands},
         streams={
             _stream_name(stream): f"{stream.applied} {stream.chain_hash}"
             for stream in streams

@@ -20,7 +20,7 @@ from google.rpc import status_pb2
 from souverix.client import ApiError, Client, Context
 from souverix.v1.command_pb2 import DELIVERY_SEMANTICS_AT_MOST_ONCE, IssueCommandRequest
 from souverix.v1.policy_pb2 import CreatePolicyRequest
-from tools.chaos.cluster import COMMANDS_PER_NODE, Cluster, command_key
+from tools.chaos.cluster import COMMANDS_PER_NODE, SCRIPT_NAME, Cluster, command_key
 from tools.chaos.history import Completed, History, Invoked, Outcome
 from tools.chaos.schedule import DOMAINS, NODES, REGION, ROOT, SITE, ZONE
 from tools.lab.processes import find_program
@@ -57,13 +57,13 @@ def _policies(client: str, domain: str, seed: int) -> Iterator[Request]:
 
 
 def _commands(node: str) -> Iterator[Request]:
-    """Yields one at-most-once command for each script of a node."""
+    """Yields the at-most-once commands of a node."""
     for number in range(COMMANDS_PER_NODE):
         key = command_key(node, number)
         yield IssueCommandRequest(
             request_id=key,
             targets={"nodes": [node]},
-            action={"run_script": {"script": key}},
+            action={"run_script": {"script": SCRIPT_NAME, "parameters": {"key": key}}},
             semantics=DELIVERY_SEMANTICS_AT_MOST_ONCE,
             ttl={"seconds": 60},
         )

@@ -102,7 +102,6 @@ def find_config_warnings(settings: Settings) -> Iterator[Finding]:
             f"components.{name}.before_change": component.before_change
             for name, component in settings.components.items()
         },
-        **{f"scripts.{name}": script for name, script in settings.scripts.items()},
         "decommissioning.move_workload": hooks.move_workload,
         "decommissioning.export_data": hooks.export_data,
         "decommissioning.wipe_data": hooks.wipe_data,

@@ -264,15 +264,9 @@ class NodeSecrets:
 
     def create_masker(self) -> Callable[[str], str]:
         """Returns a reusable masking function for the current secrets, which are decrypted only once."""
-        secret_strings: set[str] = set()
-        stored_secrets = self._read_stored()
-        try:
-            keys = self.keys() if stored_secrets else ()
-        except SecretUnreadable:
-            return (lambda _: WITHHELD) if self.is_in_tpm else str
-        for field_path, text in stored_secrets.values():
-            with suppress(SecretUnreadable):
-                secret_strings.update(_printed_forms(secret_values.decrypt_secrets(text, keys, field_path)))
+        secret_strings = self.list_printed_forms()
+        if secret_strings is None:
+            return lambda _: WITHHELD
 
         def mask(text: str) -> str:
             for secret_string in sorted(filter(None, secret_strings), key=len, reverse=True):
@@ -280,6 +274,19 @@ class NodeSecrets:
             return text
 
         return mask
+
+    def list_printed_forms(self) -> set[str] | None:
+        """Returns the strings to mask, or None if they are unknown until the TPM responds."""
+        secret_strings: set[str] = set()
+        stored_secrets = self._read_stored()
+        try:
+            keys = self.keys() if stored_secrets else ()
+        except SecretUnreadable:
+            return None if self.is_in_tpm else secret_strings
+        for field_path, text in stored_secrets.values():
+            with suppress(SecretUnreadable):
+                secret_strings.update(_printed_forms(secret_values.decrypt_secrets(text, keys, field_path)))
+        return secret_strings
 
     def _read_stored(self) -> StoredSecrets:
         """Reads the stored secrets. A corrupt file is treated as empty and is replaced with the next configuration."""

@@ -4,7 +4,7 @@ The process exits on SIGTERM. When the agent starts it as a child process, it pa
 also exits when the agent closes its standard input. An interrupted update resumes when the agent restarts.
 
 Without that option, the process is a standalone service that may be more privileged than the agent. It then keeps the
-updaters' files in STATE_DIR-updates, which the agent cannot write.
+updaters' files in STATE_DIR-updates, which the agent cannot write, and also runs the node's scripts.
 """
 
 from __future__ import annotations
@@ -25,9 +25,10 @@ from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.storage.state_format import check_state_format
 from souverix.node.updates.applications import Applications
 from souverix.node.updates.component import Component
-from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, read_service_settings
+from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, get_service_directory, read_service_settings
 from souverix.node.updates.pin_files import pins_file_path
 from souverix.node.updates.reserve import DiskReserve
+from souverix.node.updates.script_socket import serve_scripts
 from souverix.node.updates.work_directory import migrate_updater_files, migrate_verification_state
 
 WITH_AGENT = "--with-agent"
@@ -47,13 +48,15 @@ def main(arguments: Sequence[str]) -> None:
     )  # The agent also receives SIGINT, and then closes this process's stdin.
     set_up_logs("info")
     with_agent = WITH_AGENT in arguments
-    work_dir = state_dir if with_agent else Path(f"{state_dir.resolve()}-updates")
+    work_dir = state_dir if with_agent else get_service_directory(state_dir)
     make_private_directory(work_dir)
     directory = AgentFiles(state_dir, COMPONENTS_DIRECTORY)
     directory.create()
     with directory.open("lock", create=True) as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         service_settings = read_service_settings(settings_file)
+        if not with_agent:
+            serve_scripts(settings_file, state_dir, work_dir)
         migrate_verification_state(state_dir, work_dir)
         migrate_updater_files(directory, service_settings.components, work_dir)
         pins_file = pins_file_path(settings_file)

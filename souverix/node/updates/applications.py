@@ -50,7 +50,7 @@ class ApplicationRunner(UpdaterRunner):
             self.problem = str(error)
             return None
         if current.updater in REMOVALS:
-            self.problem = ""
+            self.problem, self.scripts = "", None
             return Measurement(updater=current.updater)
         self._settings = self._installation.settings(current)
         measurement = super().measure(expected, target, record)

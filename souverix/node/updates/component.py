@@ -50,10 +50,12 @@ from souverix.node.updates.records import (
     ReleaseRejection,
     Target,
     Update,
+    VerificationGrade,
     add_to_history,
     encode_record,
     parse_record,
 )
+from souverix.node.updates.release_scripts import read_release_scripts, write_release_scripts
 from souverix.node.updates.reserve import DiskReserve
 from souverix.node.updates.runner import UpdaterRunner
 from souverix.node.updates.soak import SoakMonitor, attach_soak_to_target, inherit_rollback_target, is_replaced_by
@@ -117,8 +119,8 @@ class Component:
         self.name = name
         self._settings, self._members = settings, members
         self._agent_files = AgentFiles(state_dir, COMPONENTS_DIRECTORY, name)
-        work = work_dir / COMPONENTS_DIRECTORY / name
-        self._work = WorkDirectory(work, self._agent_files, secrets_directory)
+        self._work_path = work_dir / COMPONENTS_DIRECTORY / name
+        self._work = WorkDirectory(self._work_path, self._agent_files, secrets_directory)
         self._wall_us, self._monotonic_s = wall_us, monotonic_s
         if not self._agent_files.exists():
             self._erase()
@@ -130,7 +132,7 @@ class Component:
         self._gate = ReleaseGate(name, pins_file, state_dir, work_dir, self.record.verification)
         self._record_version = self._agent_files.file_version(RECORD_FILE)
         self._runner = calls(name, settings, self._agent_files, self._work, self._gate, monotonic_s)
-        self._runner.problem = self.record.problem
+        self._runner.problem, self._runner.scripts = self.record.problem, read_release_scripts(self._work_path)
         self._target: Target | None = None
         self._target_version: tuple[int, int] | None = None
         self._next_step_s = 0.0
@@ -583,6 +585,8 @@ class Component:
             verification=self._gate.report(record.measured),
             health_ttl_s=self._settings.inspect_interval_s + HEALTH_GRACE_S,
         )
+        # Before the record, because the agent lists the scripts when it sees the record change.
+        self._publish_scripts()
         # Also rewrite the file if it was corrupted or deleted, because the agent depends on it.
         if record != self.record or self._agent_files.file_version(RECORD_FILE) != self._record_version:
             try:
@@ -596,6 +600,22 @@ class Component:
             # A missed heartbeat only makes the health unknown, and must not prevent a rollback.
             with suppress(OSError), self._reserve.borrow():
                 self._agent_files.touch(HEARTBEAT_FILE)
+
+    def _publish_scripts(self) -> None:
+        """Records the scripts of the installed release, and whether the effective pins allow them to run."""
+        if release := self._runner.scripts:
+            grade = self._gate.report(Measurement(version=release.version, digest=release.digest)).grade
+            problem = ""
+            if not release.digest:
+                problem = f"release {release.version} is corrupt, or was not installed from an artifact"
+            elif self._gate.is_pinned and grade not in (VerificationGrade.SIGNATURE, VerificationGrade.STATEMENT):
+                problem = f"release {release.version} is not verified against the node's pinned signers"
+            release = replace(release, problem=problem)
+        try:
+            with self._reserve.borrow():
+                write_release_scripts(self._work_path, release)
+        except OSError as error:  # Unavailable scripts must not prevent a rollback.
+            self._log.error("disk_write_failed", cause=error)
 
     def _expire_health(self) -> None:
         """Makes the agent report the health as unknown until the next inspection is recorded."""

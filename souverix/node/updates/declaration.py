@@ -154,6 +154,11 @@ def read_service_settings(settings_file: Path) -> UpdaterServiceSettings:
         raise ValueError(f"{settings_file}: {error}") from error
 
 
+def get_service_directory(state_dir: Path) -> Path:
+    """Returns the directory of a separate updater service, which the agent cannot write."""
+    return Path(f"{state_dir.resolve()}-updates")
+
+
 def list_applications(state_dir: Path) -> list[str]:
     """Returns the application names in the agent's state directory, up to twice `MAX_APPLICATIONS`."""
     files = state_dir.glob(f"{COMPONENTS_DIRECTORY}/*/{APPLICATION_FILE}")

@@ -13,6 +13,7 @@ import os
 import re
 import stat
 from collections.abc import Callable
+from pathlib import Path
 from typing import Final, NamedTuple
 
 READ_ALL_INTERVAL_S: Final = 86_400.0
@@ -95,6 +96,24 @@ class FileChecker:
             return "was changed"
         intact_fingerprints.add(fingerprint)
         return ""
+
+
+def read_digests(files: FileList, directory: Path) -> dict[str, str]:
+    """Returns the listed SHA-256 of each regular file directly in `directory`, by name. Raises ValueError.
+
+    Names that the list has to escape are omitted.
+    """
+    digests = {}
+    try:
+        with open(files.path, "rb") as lines:
+            for match in filter(None, (_ENTRY.match(line) for line in lines if os.fsencode(directory.name) in line)):
+                is_escaped, kind, name = match.groups()
+                path = Path(f"{files.root}/{os.fsdecode(name)}")
+                if path.parent == directory and not is_escaped and kind not in (b"executable", b"link"):
+                    digests[path.name] = kind.decode()
+    except OSError as error:
+        raise ValueError(f"failed to read the list of installed files: {error}") from error
+    return digests
 
 
 def _hash_file(path: bytes) -> bytes:

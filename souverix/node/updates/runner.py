@@ -20,6 +20,7 @@ from souverix.node.updates.comparison import content_variables
 from souverix.node.updates.declaration import BUILTIN_UPDATERS_DIR, ComponentSettings
 from souverix.node.updates.file_list import FileChecker
 from souverix.node.updates.records import RUNNING_FILE, ComponentRecord, Measurement, Target, Update
+from souverix.node.updates.release_scripts import ReleaseScripts, find_release_scripts
 from souverix.node.updates.states import UpdateState
 from souverix.node.updates.updater import (
     EXIT_REJECTED,
@@ -72,6 +73,8 @@ class UpdaterRunner:
         self.problem = ""
         #: The labels on which the result of the last `stage` depends.
         self.label_names: tuple[str, ...] = ()
+        #: The scripts that the last successful inspection found, or None if there were none.
+        self.scripts: ReleaseScripts | None = None
 
     def open_secrets(self, target: Target, record: ComponentRecord) -> str:
         """Restores the component's secret files on a TPM-backed node. Returns an error message, or "" on success."""
@@ -156,6 +159,7 @@ class UpdaterRunner:
         if result.exit_code == 0:
             try:
                 inspection = self._parse_inspection(result)
+                self.scripts = find_release_scripts(result, inspection)
                 files = self._get_config_files(result.release_directory, inspection.config)
                 config = self._encrypt_secrets(inspection, expected, record).config
                 secret_file = result.config_file if PREFIX in config else None

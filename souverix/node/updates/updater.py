@@ -93,6 +93,11 @@ class CallResult:
         return Path(matches[0]) if matches else None
 
     @property
+    def file_list(self) -> FileList | None:
+        """The list of the installed files, if `inspect` reported one."""
+        return _get_file_list(_parse_fields(self.output))
+
+    @property
     def config_file(self) -> Path | None:
         """The path of the configuration file, if `inspect` reported one."""
         matches = re.findall(r"^config_file=(/.*)", self.output, re.MULTILINE)
@@ -251,15 +256,15 @@ def parse_inspection(output: str, checker: FileChecker, mask: Callable[[str], st
     A component with a corrupt configuration is reported as failed and unconfigured, so that the desired configuration
     is applied again. Raises ValueError if the configuration or the file list cannot be read.
     """
-    fields = dict(line.split("=", 1) for line in output.splitlines() if "=" in line)
+    fields = _parse_fields(output)
     values = {
         name.removeprefix("value."): mask(value)[:MAX_REASON_CHARS]
         for name, value in fields.items()
         if name.startswith("value.")
     }
     digest, damage = fields.get("digest", "").strip(), ""
-    if "file_list" in fields:
-        damage = checker.find_corruption(FileList(fields["file_list"], fields.get("file_root", "/")))
+    if file_list := _get_file_list(fields):
+        damage = checker.find_corruption(file_list)
     if damage and fields.get("file_changes") == "allowed":
         digest, damage = "", ""
     damage = damage or mask(fields.get("damage", "").strip())
@@ -283,6 +288,14 @@ def parse_inspection(output: str, checker: FileChecker, mask: Callable[[str], st
         return replace(measurement, config=canonical_object(data))
     except ValueError as error:
         return replace(measurement, health="failed", reason=mask(f"{config_file} is corrupt: {error}"))
+
+
+def _parse_fields(output: str) -> dict[str, str]:
+    return dict(line.split("=", 1) for line in output.splitlines() if "=" in line)
+
+
+def _get_file_list(fields: Mapping[str, str]) -> FileList | None:
+    return FileList(fields["file_list"], fields.get("file_root", "/")) if "file_list" in fields else None
 
 
 def _read_config_file(file: Path) -> bytes | None:

@@ -12,12 +12,12 @@ from dataclasses import dataclass
 from souverix.agent.v1 import action_pb2
 from souverix.node.clock import timestamp
 from souverix.node.errors import CommandRejected
+from souverix.node.scripts.runner import Scripts
 from souverix.node.work.applier import Applier, Output
 from souverix.node.work.collected_logs import CollectedLogs
 from souverix.node.work.decommissioning import DecommissionHooks
-from souverix.node.work.scripts import Scripts
 from souverix.node.work.targets import check_supported
-from souverix.v1 import lifecycle_pb2
+from souverix.v1 import lifecycle_pb2, script_pb2
 
 MAX_PING_BYTES = 1024
 """The protocol's size limit for a ping payload."""
@@ -39,7 +39,7 @@ class Workers:
 class ActionHandler:
     """Implements one action type. `check` raises CommandRejected for invalid input, and `run` raises AgentError."""
 
-    run: Callable[[Workers, action_pb2.ResolvedAction, int], Coroutine[None, None, Output]]
+    run: Callable[[Workers, action_pb2.ResolvedAction, int], Coroutine[None, None, Output | script_pb2.ScriptResult]]
     check: Callable[[action_pb2.ResolvedAction], None] = lambda action: None
     #: Whether the action can take hours or days. If so, it does not block other commands.
     is_long: bool = False
@@ -115,8 +115,8 @@ async def _collect_logs(workers: Workers, action: action_pb2.ResolvedAction, rec
     return {"value": reference.name, "digest": reference.digest, "size_bytes": reference.size_bytes}
 
 
-async def _run_script(workers: Workers, action: action_pb2.ResolvedAction, receive_us: int) -> Output:
-    return await workers.scripts.run(action.run_script.script)
+async def _run_script(workers: Workers, action: action_pb2.ResolvedAction, receive_us: int) -> script_pb2.ScriptResult:
+    return await workers.scripts.run(action.run_script, 0, asyncio.Event())
 
 
 def _check_repair(action: action_pb2.ResolvedAction) -> None:

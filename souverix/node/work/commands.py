@@ -16,6 +16,7 @@ from souverix.node.errors import (
     ChangeWithdrawn,
     CommandRejected,
     DiskUnwritable,
+    ScriptInterrupted,
     StateUnavailable,
     StepFailed,
     UpdateFailed,
@@ -37,7 +38,7 @@ from souverix.tasks import first_done
 from souverix.telemetry.context import parse
 from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
 from souverix.trust.documents import document_to_struct
-from souverix.v1 import command_pb2
+from souverix.v1 import command_pb2, script_pb2
 
 MAX_COMMAND_ID_BYTES = 200
 """Maximum length of a command ID. Real IDs are short digests; the limit caps the size of the ledger."""
@@ -240,14 +241,20 @@ class Commands:
                 output = await self._run_handler(handler, entry, stop)
                 if output is None:
                     return
-                result.output.CopyFrom(document_to_struct(output))
+                if isinstance(output, dict):
+                    result.output.CopyFrom(document_to_struct(output))
+                else:
+                    result.script_result.CopyFrom(output)
+                    if output.exit_code or output.signal:
+                        result.state = command_pb2.DELIVERY_STATE_FAILED
+                        result.error_message = f"the script ended with {output.signal or output.exit_code}"
             except ChangeWithdrawn as withdrawal:
                 result.state = command_pb2.DELIVERY_STATE_CANCELLED
                 result.error_message = str(withdrawal)
             except CommandRejected as rejection:
                 result.state = command_pb2.DELIVERY_STATE_REJECTED
                 result.error_message = str(rejection)
-            except (StateUnavailable, StepFailed, UpdateFailed) as failure:
+            except (ScriptInterrupted, StateUnavailable, StepFailed, UpdateFailed) as failure:
                 span.set_error(type(failure).__name__)
                 result.state = command_pb2.DELIVERY_STATE_FAILED
                 result.error_message = str(failure)
@@ -255,7 +262,9 @@ class Commands:
             result.traceparent = span.context
             await self._store_result(result, stop)
 
-    async def _run_handler(self, handler: ActionHandler, entry: LedgerEntry, stop: asyncio.Event) -> Output | None:
+    async def _run_handler(
+        self, handler: ActionHandler, entry: LedgerEntry, stop: asyncio.Event
+    ) -> Output | script_pb2.ScriptResult | None:
         """Runs a command and returns its output, or None if the agent is stopping and the grace period has expired."""
         work = asyncio.create_task(handler.run(self.workers, entry.action, entry.receive_us))
         stop_task = asyncio.create_task(stop.wait())

@@ -12,7 +12,9 @@ import pytest
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.fleetsim.host import SyntheticHost
-from souverix.node.settings import DecommissioningSettings
+from souverix.node.scripts.runner import Scripts
+from souverix.node.scripts.settings import ScriptSettings
+from souverix.node.settings import DecommissioningSettings, Settings
 from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.configuration import ConfigurationStore
 from souverix.node.storage.identity import AgentIdentity
@@ -25,7 +27,6 @@ from souverix.node.work.components import Components
 from souverix.node.work.decommissioning import DecommissionHooks
 from souverix.node.work.payloads import fetch
 from souverix.node.work.reporter import Reporter
-from souverix.node.work.scripts import Scripts
 from souverix.payloads.download import download
 from souverix.v1 import node_pb2
 from tests.unit.node.agent_fixtures import NODE, ManualClock, open_database
@@ -44,8 +45,8 @@ class CommandHarness:
         self.backlog = Backlog(store, identity)
         self.log = path / "gateway.log"
         logs = CollectedLogs([str(self.log)], path)
-        self.script = path / "script"
-        scripts = Scripts({"clean": str(self.script)}, path)
+        self.script_directory = path.with_name(f"{path.name}-scripts")
+        scripts = Scripts(Settings(scripts=ScriptSettings(directories=(str(self.script_directory),))), path)
         reporter = Reporter(
             SyntheticHost(NODE, 1),
             identity,

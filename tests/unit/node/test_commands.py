@@ -128,7 +128,7 @@ async def test_a_script_that_the_owner_has_not_allowed_is_rejected(harness: Comm
     script = command_pb2.RunScript(script="/bin/rm")
     result = await harness.result_of(command_frame("c", run_script=script))
     assert result.state == REJECTED
-    assert "script '/bin/rm' is not allowed on this node (allowed: clean)" in result.error_message
+    assert "script '/bin/rm' is not available on this node (declared: none)" in result.error_message
 
 
 async def test_log_tail_is_stored_as_an_inventory_blob(harness: CommandHarness) -> None:

@@ -89,7 +89,7 @@ def test_invalid_file_is_reported_with_the_offending_setting(tmp_path: Path, tex
         {"component_type": "x" * 129},
         {"component_type": "a\nb"},
         {"measured_files": ["/a"] * 65},
-        {"scripts": {"a": 1}},
+        {"scripts": {"directories": ["relative"]}},
         {"measured_files": ["bin/agent"]},
         {"measured_files": ["/" + "x" * 256]},
     ],
