@@ -66,6 +66,8 @@ class FormHandler:
             response = self._responses.get(key)
             if response is None:
                 form = {**form, "form_id": form_id}
+                if action and action.customize:
+                    action = await action.customize(self._client, action, form)
                 submission = (
                     FormSubmission(self._client, action, form) if action else PolicyEditor(self._client, name, form)
                 )

@@ -10,7 +10,6 @@ from controller.content.owners import ContentClaim
 from controller.fleet.twin.fields import parse_resource_id
 from controller.fleet.twin.node import find_node
 from controller.replica.replica import Replica
-from controller.rpc.restricted_data import check_reader
 from controller.rpc.services import ServicePart
 from federation.errors import NotFound
 from federation.events.aspects import INVENTORY
@@ -30,11 +29,10 @@ class ScriptCatalogs(ServicePart):
     async def list_scripts(
         self, request: command_pb2.ListScriptsRequest, caller: Caller
     ) -> command_pb2.ListScriptsResponse:
-        """Returns a node's catalogue, or why it is unknown. Raises `NotFound`, `DataRestricted`."""
+        """Returns a node's catalogue, or why it is unknown. Raises `NotFound`."""
         node = find_node(self._state, f"nodes/{parse_resource_id(request.name, 'nodes')}")
         if node is None:
             raise NotFound(f"{request.name} not found", subject=request.name)
-        check_reader(self._replica, caller, BLOBS)
         domain, reply = node.placement.domain, command_pb2.ListScriptsResponse()
         for reader_domain in (self._own_domain, caller.issued_by or self._own_domain):
             if restricted_by := restricting_domain(self._state, BLOBS, domain, reader_domain):

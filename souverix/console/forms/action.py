@@ -95,6 +95,8 @@ class Field(NamedTuple):
     is_required: bool = False
     #: Whether the field is collapsed under "Advanced settings" while it has its default value.
     is_advanced: bool = False
+    #: "text" or "number" for a field that is no option or placeholder, and that only the `prepare` hook reads.
+    kind: str = ""
 
 
 class Panel(NamedTuple):
@@ -163,6 +165,8 @@ class FormAction(NamedTuple):
     button: str = ""
     #: Whether `name` can have multiple values. If so, the preview must list all of them.
     allows_multiple: bool = False
+    #: Returns the action with the fields that depend on the form's input.
+    customize: Callable[[AsyncClient, FormAction, Form], Awaitable[FormAction]] | None = None
 
 
 class FormResponse(NamedTuple):

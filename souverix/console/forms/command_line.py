@@ -78,7 +78,8 @@ class CommandLine:
         reason = Field("reason", "Reason (for the audit log)", is_required=action.needs_reason)
         self.fields.setdefault("reason", reason)
         fixed_options = {word[2:] for word in self._words if word.startswith("--")}
-        unsafe_parameters = (self.fields.keys() - self._placeholders | fixed_options) - allowed_options.keys()
+        command_fields = {name for name, field in self.fields.items() if not field.kind}
+        unsafe_parameters = (command_fields - set(self._placeholders) | fixed_options) - allowed_options.keys()
         for parameter in command.params:
             if isinstance(parameter, click.Argument) and not is_safe(parameter):
                 unsafe_parameters.add(parameter.human_readable_name)

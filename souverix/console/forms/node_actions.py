@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from souverix.console.forms.action import Field, FormAction
+from souverix.console.forms.scripts import customize_command
 
 _SELECTION = (Field("domain"), Field("filter"))
 
@@ -22,6 +23,18 @@ COMMANDS = {
         "Restarts the node's agent or one of its components.",
         "command restart {name}",
         (*_SELECTION, Field("component", "Component", hint="Leave empty to restart the agent.")),
+    ),
+    "run-script": FormAction(
+        "Run script",
+        "Runs a script that the node's owner has allowed, and returns its exit code and output.",
+        "command run-script {name}",
+        (
+            *_SELECTION,
+            Field("script", "Script", hint="No script is known for this selection, but you can enter a name."),
+            Field("param", "Parameters", hint="One per line, such as path=/var. Values are audited."),
+            Field("read-only", "Read-only", hint="Nodes reject the script unless it is declared read-only."),
+        ),
+        customize=customize_command,
     ),
 }
 

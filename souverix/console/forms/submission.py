@@ -58,6 +58,8 @@ class FormSubmission:
             # Drop blank lines, which a crafted link could use to push a value out of view.
             **{name: "\n".join(split_lines(text)) for name, text in form.items()},
         }
+        #: The fields that `FormAction.customize` has only just added, and that the user could not yet fill in.
+        self._new_fields = {name for name, field in self._line.fields.items() if field.kind and name not in form}
         self._names = get_target_names(form)
         if not self._are_targets_visible():
             raise BadInput(
@@ -88,7 +90,7 @@ class FormSubmission:
         for name in missing_fields:
             if not command_line.fields[name].label:
                 self._errors[""] = "Nothing is selected. Go back and select at least one resource."
-            elif is_submitted:
+            elif is_submitted and name not in self._new_fields:
                 self._errors[name] = "This field is required."
         try:
             if draft.values is None:
@@ -138,7 +140,7 @@ class FormSubmission:
         }
         targets = [getattr(write.request, "name", "") for write in outcome.writes]
         self._page["previewed"] = compute_digest(
-            previewed_values, targets, _count_nodes(outcome), outcome.node_count, outcome.conflict_notices
+            action.description, previewed_values, targets, _count_nodes(outcome), outcome.node_count, outcome.conflict_notices
         )
 
     def _is_confirmed(self) -> bool:
@@ -205,7 +207,7 @@ class FormSubmission:
 
     async def _build_input(self, field: Field) -> FormInput:
         option, value = self._line.options.get(field.name), self._form[field.name]
-        kind = "text"
+        kind = field.kind or "text"
         choices: Mapping[str, str] = {}
         if callable(field.choices):
             with suppress(ClientError):  # Fall back to a text input.

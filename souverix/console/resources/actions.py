@@ -13,6 +13,7 @@ from souverix.client import AsyncClient
 from souverix.console.catalog import EDITOR_TITLES
 from souverix.console.forms.action import Field, FormAction, FormOutcome, Panel, pin_etags
 from souverix.console.forms.command_line import is_safe, safe_options
+from souverix.console.forms.scripts import customize_job
 from souverix.console.pages import policy_preview
 from souverix.console.resources.editing import ResourceEditor
 from souverix.console.resources.fields import adapt_help_text, build_fields
@@ -57,6 +58,7 @@ _OVERRIDES: dict[str, dict[str, Any]] = {
     "create-job": {
         "description": "A job runs a command once on each selected node, in waves.",
         "preview": Panel("job-preview", _load_job_preview),
+        "customize": customize_job,
     },
     "delete-policy": {"preview": policy_preview.PREVIEW},
     "create-role-binding": {

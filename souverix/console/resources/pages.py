@@ -97,9 +97,8 @@ def _show_index(domain: str) -> PageView:
 
 async def _show_list(client: AsyncClient, kind_name: str, domain: str, query: Mapping[str, str]) -> PageView:
     kind = all_resources()[kind_name]
-    # The node page links to these lists with a `node` parameter.
-    node = query.get("node") if hasattr(kind.request("List"), "node") else ""
-    filters = {"node": node} if node else {}
+    # The pages of nodes and jobs link to these lists with a parameter.
+    filters = {name: query[name] for name in ("node", "job") if query.get(name) and hasattr(kind.request("List"), name)}
     values: dict[str, Any] = {"kind": kind, "domain": domain, "entry": _path_segment(kind_name), "filters": filters}
     values["denial"] = await get_denial_reason(client, _find_method(kind, "List"), domain)
     if not values["denial"]:

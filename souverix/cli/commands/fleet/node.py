@@ -31,6 +31,7 @@ from souverix.cli.commands.fleet.nodes import (
     format_last_seen,
     format_trust_score,
 )
+from souverix.cli.commands.fleet.script_catalog import fetch_scripts, show_scripts
 from souverix.cli.global_options import Format
 from souverix.cli.output.describe import format_message
 from souverix.cli.output.output import Cell, as_document
@@ -203,8 +204,11 @@ def describe_node(
         end_time=as_of_time,
     )
     timeline = session.connection.call(events_request) if events else node_pb2.ListEventsResponse()
+    # Only the current catalogue is known.
+    scripts = None if summary or as_of_time else fetch_scripts(session, node.name)
     if not session.output.is_table:
-        session.output.document({"node": as_document(node), **as_document(timeline)})
+        catalog = {} if scripts is None else {"scripts": as_document(scripts)}
+        session.output.document({"node": as_document(node), **as_document(timeline), **catalog})
         return
     if as_of_time:
         session.output.note(f"state as of {format_time(as_of_time)}")
@@ -234,6 +238,8 @@ def describe_node(
         session.output.line()
         show_table(session, ROLLOUT_STEP_COLUMNS, node.steps)
     _show_software(session, node)
+    if scripts is not None:
+        show_scripts(session, scripts)
     _show_trust(session, node)
     if events:
         show_recent_changes(session, node, events, as_of_time)
