@@ -19,11 +19,8 @@ PARAMETER_NAME: Final = re.compile(r"[a-z][a-z0-9_]{0,62}")
 MAX_PARAMETERS: Final = 32
 MAX_VALUE_BYTES: Final = 4096
 
-#: The name of the inventory blob that contains a node's serialized `ScriptCatalog`.
+#: The name of the inventory blob that contains a node's serialized `ScriptCatalog`, in a single chunk.
 CATALOG_BLOB_NAME: Final = "scripts"
-
-#: Maximum size of a serialized catalogue, which is a single blob chunk.
-MAX_CATALOG_BYTES: Final = 256 * 1024
 
 
 def check_request(script: str, parameters: Mapping[str, str]) -> None:

@@ -154,6 +154,7 @@ class Agent:
         self._components = Components(state_dir, settings.components, settings.applications.updaters)
         self._rotations = OfferedRotations(state_dir)
         logs = CollectedLogs(settings.logs, state_dir)
+        scripts = Scripts(settings, state_dir)
         self._reporter = Reporter(
             host,
             self._identity,
@@ -167,6 +168,7 @@ class Agent:
             max_report_age_s=settings.max_report_age_s,
             describe=describe,
             collected_logs=logs.read_archive,
+            list_scripts=scripts.list_scripts if settings.scripts.is_enabled else None,
         )
         self._attestations = Attestations(
             state_dir / KEY_FILE,
@@ -196,7 +198,6 @@ class Agent:
         sent_secrets = ReceivedSecrets(configuration, self._components, credentials, settings.secrets_directory)
         self._applier = Applier(self._reporter, self._components, fetch_now, self._is_linked, sent_secrets)
         hooks = DecommissionHooks(settings.decommissioning, state_dir, node)
-        scripts = Scripts(settings, state_dir)
         workers = Workers(self._applier, hooks, scripts, logs, self._restart)
         self._commands = Commands(self._ledger, workers, self._on_result_ready, telemetry)
         telemetry.gauge(BACKLOG, lambda: [(self._backlog.waiting,)])
@@ -278,6 +279,8 @@ class Agent:
         else:
             event_type, severity = f"update_{update.state.lower()}", WARNING
         self._reporter.events.emit(event_type, update.reason, values, severity)
+        if self._settings.scripts.allow_releases:
+            self._reporter.report_soon()  # The catalogue depends on the installed releases.
 
     def _apply_effect(self, effect: effects.Effect) -> None:
         """Executes one side effect requested by the link state machine."""

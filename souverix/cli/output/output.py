@@ -50,7 +50,9 @@ def escape_unprintable(text: str, keep: str = "") -> str:
     """Replaces unprintable characters, except those in `keep`, with escape sequences such as `\\x1b`."""
     if text.isprintable():
         return text
-    return "".join(char if char.isprintable() or char in keep else char.encode("unicode_escape").decode() for char in text)
+    return "".join(
+        char if char.isprintable() or char in keep else char.encode("unicode_escape").decode() for char in text
+    )
 
 
 def styled(text: str, style: str = "") -> Text:

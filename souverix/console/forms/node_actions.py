@@ -26,7 +26,7 @@ COMMANDS = {
     ),
     "run-script": FormAction(
         "Run script",
-        "Runs a script that the node's owner has allowed, and returns its exit code and output.",
+        "Runs a script that the node's owner has allowed, and returns its result.",
         "command run-script {name}",
         (
             *_SELECTION,

@@ -140,7 +140,12 @@ class FormSubmission:
         }
         targets = [getattr(write.request, "name", "") for write in outcome.writes]
         self._page["previewed"] = compute_digest(
-            action.description, previewed_values, targets, _count_nodes(outcome), outcome.node_count, outcome.conflict_notices
+            action.description,
+            previewed_values,
+            targets,
+            _count_nodes(outcome),
+            outcome.node_count,
+            outcome.conflict_notices,
         )
 
     def _is_confirmed(self) -> bool:

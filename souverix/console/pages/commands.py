@@ -94,7 +94,7 @@ def _format_ending(result: script_pb2.ScriptResult) -> str:
 
 
 def list_outputs(result: script_pb2.ScriptResult) -> list[ScriptOutput]:
-    """Returns the non-empty parts of a script's output. Control characters are escaped, so they cannot disguise text."""
+    """Returns the non-empty parts of a script's output. Control characters are escaped, as they can hide text."""
     outputs = (
         ScriptOutput("Standard output", result.stdout, result.stdout_dropped_bytes),
         ScriptOutput("Standard error", result.stderr, result.stderr_dropped_bytes),

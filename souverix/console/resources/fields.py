@@ -30,10 +30,8 @@ _LABELS_AND_HINTS = {
     "member": ("Members", "One per line: user:alice (certificate), oidc:alice@corp or group:noc@corp (OIDC)."),
     "min-battery": ("Minimum battery charge (%)", ""),
     "param": ("Script parameters", "One per line, such as name=eth0. Values are audited, so do not enter secrets."),
-    "param": ("Script parameters", "One per line, such as path=/var. Values are audited."),
     "purl": ("Package URL", ""),
     "read-only": ("Read-only script", "Run the script even during a freeze. It must be declared read-only."),
-    "read-only": ("Read-only script", "Nodes reject the script unless it is declared read-only."),
     "requires-online": ("Only while online", ""),
     "role": (
         "Role",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 
 from souverix.agent.v1 import nodelink_pb2
@@ -19,8 +19,9 @@ from souverix.node.storage.identity import AgentIdentity
 from souverix.node.work.components import Components
 from souverix.node.work.local_events import LocalEvents
 from souverix.node.work.reported_state import MIN_CLOCK_STEP_S, compute_fingerprint, needs_report
+from souverix.node.work.script_catalog import build_catalog_blob
 from souverix.trust.documents import document_to_struct
-from souverix.v1 import node_pb2
+from souverix.v1 import node_pb2, script_pb2
 
 INTERVAL_JITTER = 0.1
 """Random jitter, as a fraction of the interval, so that nodes that start together do not report together."""
@@ -35,7 +36,7 @@ class Reporter:
 
     An unchanged state is reported again after `max_report_age_s`. `on_append` is called after each report. `describe`
     lets other parts of the agent add to the reported state. `collected_logs` returns the blob of collected logs or
-    None, and may block on disk I/O.
+    None, and may block on disk I/O. `list_scripts` is None if the node allows no scripts.
     """
 
     host: Host
@@ -51,6 +52,7 @@ class Reporter:
     max_report_age_s: float
     describe: Callable[[node_pb2.ActualState], None] = lambda state: None
     collected_logs: Callable[[], Blob | None] = lambda: None
+    list_scripts: Callable[[], Awaitable[script_pb2.ScriptCatalog]] | None = None
 
     def __post_init__(self) -> None:
         self.events = LocalEvents(self.identity.node, self.backlog, self.clock, self.on_append)
@@ -106,7 +108,8 @@ class Reporter:
 
     async def report_inventory(self, *, force: bool = False) -> ObservedInventory:
         """Inspects the host, and reports its inventory if it changed or `force` is set. Raises StateUnavailable."""
-        observation = await asyncio.to_thread(self._observe)
+        catalog = build_catalog_blob(await self.list_scripts()) if self.list_scripts else None
+        observation = await asyncio.to_thread(self._observe, catalog)
         inventory = observation.inventory
         previous_health, self._health = self._health, evaluate_health(inventory)
         if self._health != previous_health:
@@ -122,11 +125,12 @@ class Reporter:
             }
         return observation
 
-    def _observe(self) -> ObservedInventory:
-        observation, logs = collect_inventory(self.host, self.clock.wall_us()), self.collected_logs()
-        if logs is not None:
-            observation.inventory.blobs.append(logs.reference)
-            observation.chunks.update(logs.chunks)
+    def _observe(self, catalog: Blob | None) -> ObservedInventory:
+        observation = collect_inventory(self.host, self.clock.wall_us())
+        for blob in (self.collected_logs(), catalog):
+            if blob is not None:
+                observation.inventory.blobs.append(blob.reference)
+                observation.chunks.update(blob.chunks)
         return observation
 
     def _report_firmware(self, version: str) -> None:

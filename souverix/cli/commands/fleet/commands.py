@@ -389,6 +389,7 @@ def cancel(session: Session, **option_values: Any) -> None:
 @COMMANDS.optional_argument
 @options.scope_options
 @option("--node NODE", "Show only commands that target this node.")
+@option("--job JOB", "Show only the commands that run this job, as DOMAIN/ID.")
 @option("--open", "Show only unfinished commands.", "only_open")
 @listing.options(command_pb2.ListCommandsRequest, watch=True)
 def get_commands(session: Session, name: str, only_open: bool, **option_values: Any) -> None:
@@ -399,6 +400,7 @@ def get_commands(session: Session, name: str, only_open: bool, **option_values: 
 
     \b
     souverixctl get commands --open
+    souverixctl get commands --job global/clean-caches --node a1-gw-1
     souverixctl get command 6f3c… -w
     """
     if name and COMMANDS.is_single_watch(option_values):
@@ -409,7 +411,8 @@ def get_commands(session: Session, name: str, only_open: bool, **option_values: 
         raise BadInput("--watch requires a command ID", "find the ID with `souverixctl get commands`")
     else:
         states = ("PENDING", "DISPATCHED") if only_open else ()
-        request = command_pb2.ListCommandsRequest()
+        job = option_values.pop("job")
+        request = command_pb2.ListCommandsRequest(job=job and options.full_name("domains/*/jobs/*", job, "get jobs"))
         listing.send_list(session, request, {**option_values, "states": states}, COLUMNS, "no commands")
 
 
