@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import patch
 
 import grpc
 import pytest
@@ -14,9 +15,13 @@ from controller.auth.methods import READ_METHODS
 from controller.fleet.commands.script_results import LARGE_RESULT_BYTES, SMALL_RESULT_BYTES
 from federation.events.aspects import DELIVERY
 from souverix.node.settings import DEFAULT_REPORT_INTERVAL_S
+from souverix.node.updates.records import Target, Update
+from souverix.node.updates.states import UpdateState
+from souverix.node.work.components import Components
 from souverix.v1 import command_pb2, controller_pb2, node_pb2, script_pb2
 from tests.fleet.fleet import ROOT, Controller, Fleet
 from tests.fleet.scripts import Behaviour, SimulatedScripts
+from tests.fleet.sites import Sites
 from tools.lab.stubs import Stub
 
 MARKER = "marker-in-the-output"
@@ -186,3 +191,33 @@ def test_only_a_read_only_command_runs_on_a_node_that_must_not_change(
         fleet.advance(seconds=10)
         assert (read_delivery(root, command).state == command_pb2.DELIVERY_STATE_SUCCEEDED) == read_only
     assert len(scripts.runs) == 1
+
+
+def test_only_a_read_only_command_needs_no_permit(sites: Sites, scripts: SimulatedScripts) -> None:
+    root = sites.fleet.root
+    root.ctl(f"set domain {ROOT} --redundancy-label pair --yes")
+    scripts.add("oslo-a", "check", read_only=True)
+    sites.fleet.add_node("oslo-a", settings=scripts.allow("oslo-a"))
+    root.ctl("label node oslo-a pair=oslo")
+    sites.add_node("oslo-b", pair="oslo").host.stop()
+    sites.wait_until(lambda: not root.node_ids("id = oslo-b AND (mode = LIVE OR mode = DELAYED)"), step_s=10)
+
+    change, diagnostic = run_script(root, "oslo-a"), run_script(root, "oslo-a", read_only=True)
+    sites.wait(10)
+    assert read_delivery(root, change).blocking_group == "oslo"
+    assert read_delivery(root, diagnostic).state == command_pb2.DELIVERY_STATE_SUCCEEDED
+
+
+def test_the_catalogue_is_reported_as_soon_as_an_update_ends(fleet: Fleet, scripts: SimulatedScripts) -> None:
+    with patch.object(Components, "run") as run:
+        fleet.add_node("edge-1", settings=scripts.allow("edge-1") | {"scripts.allow_releases": True})
+    *_, on_finished = run.call_args.args
+    scripts.add("edge-1", "check")
+    fleet.advance(seconds=5)
+    assert not list_scripts(fleet.root, "edge-1").catalog.scripts
+
+    on_finished(
+        "tools", Update(target=Target(version="2"), previous=Target(version="1"), state=UpdateState.ROLLED_BACK)
+    )
+    fleet.advance(seconds=5)
+    assert [script.name for script in list_scripts(fleet.root, "edge-1").catalog.scripts] == ["check"]
