@@ -389,7 +389,7 @@ def cancel(session: Session, **option_values: Any) -> None:
 @COMMANDS.optional_argument
 @options.scope_options
 @option("--node NODE", "Show only commands that target this node.")
-@option("--job JOB", "Show only the commands that run this job, as DOMAIN/ID.")
+@option("--from-job JOB", "Show only the commands that run this job, as DOMAIN/ID.", "job")
 @option("--open", "Show only unfinished commands.", "only_open")
 @listing.options(command_pb2.ListCommandsRequest, watch=True)
 def get_commands(session: Session, name: str, only_open: bool, **option_values: Any) -> None:
@@ -400,7 +400,7 @@ def get_commands(session: Session, name: str, only_open: bool, **option_values: 
 
     \b
     souverixctl get commands --open
-    souverixctl get commands --job global/clean-caches --node a1-gw-1
+    souverixctl get commands --from-job global/clean-caches --node a1-gw-1
     souverixctl get command 6f3c… -w
     """
     if name and COMMANDS.is_single_watch(option_values):
