@@ -85,6 +85,7 @@ nav:
       - reference/queries.md
       - reference/node-fields.md
       - reference/updaters.md
+      - reference/scripts.md
       - reference/errors.md
       - reference/log-lines.md
       - reference/metrics.md

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import errno
 import os
 import select
 import signal
@@ -81,19 +82,27 @@ class _Run:
             "SOUVERIX_RESULT": f"/proc/{os.getpid()}/fd/{json_output}",
             RUN_VARIABLE: os.environ[RUN_VARIABLE],
         }
+        # Values are UTF-8 even if this process has another locale.
+        environment = {
+            name: value.encode(errors="surrogateescape") for name, value in (invocation.environment | variables).items()
+        }
+        self._handle_events(0)  # The agent may have stopped the run while this process was starting.
+        if self._is_interrupted or self._is_cancelled:
+            return None if self._is_interrupted else Reply(outcome=Outcome(signal=signal.SIGTERM.name))
         start_s = time.monotonic()
         try:
             process = subprocess.Popen(
                 [invocation.program],
                 cwd="/",
-                env=invocation.environment | variables,
+                env=environment,
                 stdin=subprocess.DEVNULL,
                 stdout=stdout,
                 stderr=stderr,
                 start_new_session=True,
             )
         except OSError as error:
-            return Reply(rejection=f"failed to start {invocation.program}: {error.strerror}; check its #! line")
+            hint = "; check its #! line" if error.errno in (errno.ENOENT, errno.ENOEXEC) else ""
+            return Reply(rejection=f"failed to start {invocation.program}: {error.strerror}{hint}")
         self._pid = process.pid
         try:
             self._wait(lambda: self._returncode is not None or self._is_cancelled, invocation.timeout_s)
@@ -112,15 +121,15 @@ class _Run:
         returncode = -signal.SIGKILL if self._returncode is None else self._returncode
         if not has_exited and returncode >= 0:
             returncode = -signal.SIGTERM  # A script that handles the signal and exits with 0 has not succeeded.
-        captures = list(self._captures.values())
+        stdout_capture, stderr_capture, json_capture = self._captures.values()
         outcome = Outcome(
             exit_code=returncode if returncode >= 0 else None,
             signal=_name_signal(-returncode) if returncode < 0 else "",
             timed_out=timed_out,
             duration_s=(end_s if has_exited else time.monotonic()) - start_s,
-            stdout=captures[0],
-            stderr=captures[1],
-            json=captures[2],
+            stdout=stdout_capture,
+            stderr=stderr_capture,
+            json=json_capture,
         )
         return Reply(outcome=outcome)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -18,7 +19,9 @@ import tomlkit
 from google.protobuf.json_format import MessageToDict
 
 from souverix.node.errors import CommandRejected, ScriptInterrupted
+from souverix.node.scripts.protocol import Reply, decode
 from souverix.node.scripts.runner import Scripts
+from souverix.node.updates.records import Target, write_record
 from souverix.node.settings import load_settings
 from souverix.node.updates.declaration import get_service_directory
 from souverix.node.updates.script_socket import SOCKET_FILE
@@ -36,6 +39,9 @@ echo started
 echo $PPID > $PIDS.supervisor
 touch $PIDS.ready
 """
+
+#: An updater that never finishes staging.
+STUCK_UPDATER = '[ "$1" != stage ] || { touch "$(dirname "$0")/staging"; exec sleep 1000; }'
 
 AGENT = """
 import asyncio, pathlib, sys
@@ -91,7 +97,11 @@ def directory() -> Iterator[Path]:
 @pytest.fixture(params=["agent", "service"])
 def node(request: pytest.FixtureRequest, directory: Path) -> Iterator[Node]:
     file, state_dir, uses_service = directory / "node.toml", directory / "state", request.param == "service"
-    settings = {"use_updater_service": uses_service, "scripts": {"directories": [f"{directory}/scripts"]}}
+    settings = {
+        "use_updater_service": uses_service,
+        "scripts": {"directories": [f"{directory}/scripts"]},
+        "components": {"app": {"updater": str(write_script(directory, "updater", STUCK_UPDATER))}},
+    }
     file.write_text(tomlkit.dumps(settings))
     node = Node(directory, Scripts(load_settings(file, {}), state_dir))
     if not uses_service:
@@ -102,7 +112,7 @@ def node(request: pytest.FixtureRequest, directory: Path) -> Iterator[Node]:
             wait_until((get_service_directory(state_dir) / SOCKET_FILE).exists, "the service listens")
             yield node
         finally:
-            node.service.kill()
+            node.service.terminate()
 
 
 async def test_a_failed_script_returns_its_output_and_exit_code(node: Node) -> None:
@@ -188,6 +198,12 @@ async def test_processes_that_ignore_sigterm_are_killed(node: Node) -> None:
     assert not node.list_survivors()
 
 
+async def test_a_script_whose_command_was_cancelled_first_does_not_succeed(node: Node) -> None:
+    node.write("sleep 1000")
+    (cancelled := asyncio.Event()).set()
+    assert (await node.run(cancelled)).signal == "SIGTERM"
+
+
 async def test_endless_output_ends_at_the_timeout(node: Node) -> None:
     node.write("exec yes", timeout_s=0.5)
     result = await node.run()
@@ -227,6 +243,27 @@ async def test_the_script_of_a_killed_supervisor_is_killed(node: Node) -> None:
     with pytest.raises(ScriptInterrupted):
         await task
     assert not node.list_survivors()
+
+
+@pytest.mark.parametrize("node", ["service"], indirect=True)
+@pytest.mark.parametrize("line", [b"[]", b"\xff", b'{"program": "/bin/true", "environment": {}, "timeout_s": 1}'])
+def test_the_service_accepts_no_program_from_the_agent(node: Node, line: bytes) -> None:
+    with socket.socket(socket.AF_UNIX) as channel, channel.makefile("rb") as replies:
+        channel.connect(str(get_service_directory(node.directory / "state") / SOCKET_FILE))
+        channel.sendall(line + b"\n")
+        assert decode(Reply, replies.readline()).rejection.startswith("invalid request")
+
+
+@pytest.mark.parametrize("node", ["service"], indirect=True)
+async def test_scripts_and_updates_do_not_wait_for_each_other(node: Node) -> None:
+    node.write(f"{FAMILY}wait")
+    task = await node.start_family(cancelled := asyncio.Event())
+    write_record(node.directory / "state/components/app", Target(version="2"))
+    await until((node.directory / "staging").exists)
+    write_script(node.directory / "scripts", "quick", "echo done")
+    assert (await node.scripts.run(RunScript(script="quick"), 0, asyncio.Event())).stdout == "done\n"
+    cancelled.set()
+    assert (await task).signal == "SIGTERM"
 
 
 @pytest.mark.parametrize("node", ["service"], indirect=True)

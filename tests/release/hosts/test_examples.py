@@ -41,6 +41,11 @@ systemd-run --same-dir souverix-controller run --config etc/zone-1.toml
 until souverixctl auth join --from-file token; do sleep 1; done
 """
 
+ALLOW_SCRIPTS = """
+printf '\\n[scripts]\\nallow_releases = true\\n' >> /etc/souverix/node.toml
+systemctl restart souverix-node
+"""
+
 Hosts = dict[str, Machine]
 
 
@@ -127,7 +132,7 @@ def test_redis_and_nginx_reach_five_nodes_and_one_that_joins_later(hosts: Hosts,
 
 def test_kamailio_registers_a_subscriber_and_recovers_from_a_bad_listen_address(tmp_path: Path) -> None:
     """With Debian's Kamailio 5.6.3, `kamailio -c` accepts an address that the host lacks, and the daemon then exits."""
-    pack, deploy, misconfigure, undo, remove = read_shell_blocks("../deploy/examples/kamailio/README.md")
+    pack, deploy, run_scripts, misconfigure, undo, remove = read_shell_blocks("../deploy/examples/kamailio/README.md")
     node, address, password = "edge-7", "192.0.2.7", 'pa$word"1'
     machines: Hosts
 
@@ -150,6 +155,7 @@ def test_kamailio_registers_a_subscriber_and_recovers_from_a_bad_listen_address(
     ):
         shell.run(START)
         join(shell, node)
+        machines[node].run("sh", "-c", ALLOW_SCRIPTS)
         shell.run(f"cd /examples/kamailio; sed -i 's/change-me/{password}/' kamailio.yaml")
         shell.run(deploy)
         await_status("UPDATE_STATE_SUCCEEDED")
@@ -158,6 +164,13 @@ def test_kamailio_registers_a_subscriber_and_recovers_from_a_bad_listen_address(
         assert ";expires=600" in exchange
         assert not register("wrong")
         assert f"Server: {node}.zone-1" in shell.run(f"souverixctl get files {node}")
+
+        output = shell.run(run_scripts)
+        assert "alice sip:alice@" in output
+        assert "removed all contacts of alice" in output
+        registrations = f"souverixctl command run-script {node} --script kamailio/registrations --wait"
+        assert "sip:alice@" not in shell.run(registrations)
+        assert "AOR not found" in shell.run(f"! {registrations} --param subscriber=--help")
 
         machines[node].run("systemctl", "stop", "example-kamailio")
         shell.run(f"souverixctl command apply-desired {node} --wait")
