@@ -28,6 +28,9 @@ MAX_JSON_DEPTH: Final = 16
 
 _MARKER: Final = "\n[... {} bytes truncated ...]\n"
 
+_MAX_CHARACTER_BYTES: Final = 4
+_CONTINUATION_BYTES: Final = bytes(range(0x80, 0xC0))
+
 _STREAM_OVERHEAD_BYTES: Final = 16
 """The most that the tags, length and dropped byte count of one stream add to the encoded result."""
 
@@ -73,7 +76,8 @@ class _Stream:
         head, tail = capture.head.encode("latin-1"), capture.tail.encode("latin-1")
         if not capture.gap_bytes:
             return cls(_repair(masker.mask(head + tail)))
-        head_end, tail_start = max(0, len(head) - masker.margin_bytes), min(len(tail), masker.margin_bytes)
+        head_end = _find_character(head, max(0, len(head) - masker.margin_bytes - _MAX_CHARACTER_BYTES))
+        tail_start = _find_character(tail, min(len(tail), masker.margin_bytes))
         gap_bytes = len(head) - head_end + capture.gap_bytes + tail_start
         return cls(_repair(masker.mask(head, 0, head_end)), gap_bytes, _repair(masker.mask(tail, tail_start)))
 
@@ -124,6 +128,12 @@ def build_result(outcome: Outcome, secrets: Collection[str] | None, max_result_b
     result.stderr, result.stderr_dropped_bytes = stderr.cut(max(free_bytes // 2, free_bytes - stdout.size_bytes))
     result.stdout, result.stdout_dropped_bytes = stdout.cut(free_bytes - len(result.stderr.encode()))
     return result
+
+
+def _find_character(data: bytes, position: int) -> int:
+    """Returns the first position from `position` on that does not split a UTF-8 character."""
+    following = data[position : position + _MAX_CHARACTER_BYTES - 1]
+    return position + len(following) - len(following.lstrip(_CONTINUATION_BYTES))
 
 
 def _repair(data: bytes) -> bytes:

@@ -21,9 +21,9 @@ from google.protobuf.json_format import MessageToDict
 from souverix.node.errors import CommandRejected, ScriptInterrupted
 from souverix.node.scripts.protocol import Reply, decode
 from souverix.node.scripts.runner import Scripts
-from souverix.node.updates.records import Target, write_record
 from souverix.node.settings import load_settings
 from souverix.node.updates.declaration import get_service_directory
+from souverix.node.updates.records import Target, write_record
 from souverix.node.updates.script_socket import SOCKET_FILE
 from souverix.v1.command_pb2 import RunScript
 from souverix.v1.script_pb2 import ScriptResult

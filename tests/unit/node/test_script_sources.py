@@ -121,7 +121,9 @@ def test_unusable_files_and_directories_are_explained(tmp_path: Path) -> None:
 
 def test_the_check_command_warns_about_scripts(tmp_path: Path) -> None:
     write_script(tmp_path, "test").chmod(0o644)
-    [warning] = find_config_warnings(Settings(state_dir="/nowhere", scripts=ScriptSettings(directories=(str(tmp_path),))))
+    [warning] = find_config_warnings(
+        Settings(state_dir="/nowhere", scripts=ScriptSettings(directories=(str(tmp_path),)))
+    )
     assert "test is not executable" in warning.message
 
 
