@@ -13,8 +13,14 @@ from pathlib import Path
 from typing import Annotated, Any
 
 from souverix.node.errors import SettingsInvalid
-from souverix.node.scripts.settings import ScriptSettings
-from souverix.node.updates.declaration import ApplicationSettings, ComponentName, Components, SecretsDirectory
+from souverix.node.updates.declaration import (
+    ApplicationSettings,
+    ComponentName,
+    Components,
+    ScriptSettings,
+    SecretsDirectory,
+    UpdaterServiceSettings,
+)
 from souverix.payloads.link_limits import LinkLimits
 from souverix.settings.addresses import Address, find_port_conflicts, is_loopback, parse_host
 from souverix.settings.applications import DEFAULT_COMPONENT
@@ -174,6 +180,16 @@ class Settings:
     def manages_components(self) -> bool:
         """Whether the node has components or allows policies to add them."""
         return bool(self.components or self.applications.updaters)
+
+    @property
+    def service_settings(self) -> UpdaterServiceSettings:
+        """The part of these settings that the updater service uses."""
+        return UpdaterServiceSettings(
+            components=self.components,
+            applications=self.applications,
+            scripts=self.scripts,
+            secrets_directory=self.secrets_directory,
+        )
 
     @property
     def unmanaged_versions(self) -> dict[str, str]:

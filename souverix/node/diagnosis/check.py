@@ -19,7 +19,7 @@ from souverix.node.process import AGENT_KINDS, resolve_node_id
 from souverix.node.scripts.sources import ScriptSources
 from souverix.node.settings import AGENT_REQUIRES, RELAY_REQUIRES, Settings, get_listen_addresses, load_settings
 from souverix.node.storage.statedir import check_owner, open_read_only
-from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, UpdaterServiceSettings
+from souverix.node.updates.declaration import COMPONENTS_DIRECTORY
 from souverix.node.updates.pin_files import find_unsafe_permissions, pins_file_path
 from souverix.node.updates.records import ComponentRecord, read_record
 from souverix.settings.toml_file import read_toml
@@ -114,9 +114,8 @@ def find_config_warnings(settings: Settings) -> Iterator[Finding]:
                 CheckStep.SETTINGS, CheckOutcome.WARNING, message, "install the executable or correct the path"
             )
     # The scripts of releases are not part of the configuration, and their problems are reported to the controller.
-    directories = replace(settings.scripts, allow_releases=False)
-    updates = UpdaterServiceSettings(components=settings.components, applications=settings.applications)
-    for problem in ScriptSources(directories, updates, Path(settings.state_dir)).list_scripts().problems:
+    without_releases = replace(settings.service_settings, scripts=replace(settings.scripts, allow_releases=False))
+    for problem in ScriptSources(without_releases, Path(settings.state_dir)).list_scripts().problems:
         yield _warning(f"scripts.directories: {problem}", "see docs/reference/scripts.md")
     if settings.applications.updaters and (problem := _find_applications_problem(settings)):
         message = f"applications.directory: cannot install applications: {problem}"

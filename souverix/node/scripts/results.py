@@ -46,7 +46,8 @@ class _Masker:
     def mask(self, data: bytes, start: int = 0, end: int | None = None) -> bytes:
         """Returns `data[start:end]` with its secrets masked, including those that extend beyond that range."""
         end = len(data) if end is None else end
-        parts, position = [], start
+        parts: list[bytes] = []
+        position = start
         for secret_start, secret_end in sorted(self._find(data)):
             if secret_start < end and secret_end > position:
                 if secret_start >= position or not parts:

@@ -29,7 +29,7 @@ from souverix.node.scripts.results import build_result
 from souverix.node.scripts.sources import ScriptSources
 from souverix.node.settings import Settings
 from souverix.node.storage.node_secrets import NodeSecrets
-from souverix.node.updates.declaration import UpdaterServiceSettings, get_service_directory
+from souverix.node.updates.declaration import get_service_directory
 from souverix.node.updates.script_socket import open_socket_path
 from souverix.node.updates.updater import RUN_VARIABLE, kill_orphans
 from souverix.tasks import first_done
@@ -53,8 +53,7 @@ class Scripts:
         self._state_dir = state_dir
         self._is_enabled = settings.scripts.is_enabled
         self._uses_service = self._is_enabled and settings.use_updater_service
-        updates = UpdaterServiceSettings(components=settings.components, applications=settings.applications)
-        self._sources = ScriptSources(settings.scripts, updates, state_dir)
+        self._sources = ScriptSources(settings.service_settings, state_dir)
 
     async def list_scripts(self) -> script_pb2.ScriptCatalog:
         """Returns the scripts that the node can run now. An unreachable updater service is reported as a problem."""
@@ -141,7 +140,7 @@ async def run_supervisor(invocation: Invocation, cancelled: asyncio.Event) -> Re
         try:
             channel, other_end = map(stack.enter_context, socket.socketpair())
             process = await asyncio.create_subprocess_exec(
-                *_SUPERVISOR, stdin=other_end, env=os.environ | {RUN_VARIABLE: run_id}, start_new_session=True
+                *_SUPERVISOR, stdin=other_end.fileno(), env=os.environ | {RUN_VARIABLE: run_id}, start_new_session=True
             )
         except OSError as error:
             raise CommandRejected(f"failed to start the script's supervisor: {error.strerror}") from error

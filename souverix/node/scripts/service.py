@@ -13,12 +13,10 @@ from pathlib import Path
 
 from souverix.node.errors import CommandRejected
 from souverix.node.scripts.protocol import Operation, Reply, Request
-from souverix.node.scripts.settings import ScriptSettings
 from souverix.node.scripts.sources import ScriptSources
 from souverix.node.scripts.supervisor import answer, supervise
 from souverix.node.storage.tmpfs import resolve_tmpfs_root
 from souverix.node.updates.declaration import get_service_directory, read_service_settings
-from souverix.settings.declaration import from_table
 from souverix.settings.toml_file import read_toml
 
 #: What the agent's unit can write in addition to its state directory (deploy/systemd/souverix-node.service).
@@ -27,23 +25,20 @@ _SANDBOX_DIRECTORIES = ("/dev", "/etc/souverix/tls", "/proc", "/run", "/sys")
 
 def load_sources(settings_file: Path, state_dir: Path) -> ScriptSources:
     """Returns the scripts that the configuration file allows the updater service to run. Raises ValueError."""
-    table, updates = read_toml(settings_file), read_service_settings(settings_file)
-    if not isinstance(scripts := table.get("scripts", {}), dict):
-        raise ValueError("scripts must be a table")
+    settings = read_service_settings(settings_file)
     # The agent renews its certificate, so it can write the directories of its TLS files.
-    tls = table.get("tls") or {}
+    tls = read_toml(settings_file).get("tls") or {}
     tls_directories = [Path(str(file)).parent for file in tls.values()] if isinstance(tls, dict) else [Path(str(tls))]
-    secrets_directory = resolve_tmpfs_root(state_dir, updates.secrets_directory)
+    secrets_directory = resolve_tmpfs_root(state_dir, settings.secrets_directory)
     agent_directories = (state_dir, secrets_directory, *tls_directories, *map(Path, _SANDBOX_DIRECTORIES))
-    settings = from_table(ScriptSettings, scripts, "scripts.")
-    return ScriptSources(settings, updates, get_service_directory(state_dir), agent_directories)
+    return ScriptSources(settings, get_service_directory(state_dir), agent_directories)
 
 
 def _handle(settings_file: Path, state_dir: Path, request: Request, channel: socket.socket) -> Reply | None:
     try:
         sources = load_sources(settings_file, state_dir)
     except ValueError as error:
-        return Reply(rejection=f"the updater service cannot use {settings_file}: {error}")
+        return Reply(rejection=f"the updater service cannot read its configuration: {error}")
     if request.operation is Operation.LIST:
         return sources.list_scripts()
     try:

@@ -17,7 +17,6 @@ from souverix.node.errors import CommandRejected
 from souverix.node.scripts.declaration import MAX_DECLARATION_BYTES, parse_declaration
 from souverix.node.scripts.permissions import check_protected
 from souverix.node.scripts.protocol import DeclaredScript, Invocation, Reply, Request
-from souverix.node.scripts.settings import ScriptSettings
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, UpdaterServiceSettings
 from souverix.node.updates.release_scripts import SCRIPTS_DIRECTORY, ReleaseScripts, read_release_scripts
 from souverix.scripts import SCRIPT_NAME
@@ -93,21 +92,16 @@ class ScriptSources:
     """The scripts of one node. All methods use blocking I/O."""
 
     def __init__(
-        self,
-        settings: ScriptSettings,
-        updates: UpdaterServiceSettings,
-        work_dir: Path,
-        agent_directories: tuple[Path, ...] = (),
+        self, settings: UpdaterServiceSettings, work_dir: Path, agent_directories: tuple[Path, ...] = ()
     ) -> None:
         """Reads nothing yet.
 
         Args:
-            settings: The scripts that the node's owner allows.
-            updates: The node's components and applications.
+            settings: The node's components and applications, and the scripts that its owner allows.
             work_dir: The updater service's directory, which is the state directory unless that service is separate.
             agent_directories: The directories that the agent can write, if this process is more privileged than it.
         """
-        self._settings, self._updates, self._work_dir = settings, updates, work_dir
+        self._settings, self._work_dir = settings, work_dir
         self._agent_directories = agent_directories
 
     def list_scripts(self) -> Reply:
@@ -146,9 +140,9 @@ class ScriptSources:
 
     def _explain_unknown(self, name: str, known_names: list[str]) -> str:
         problem = f"script {quote_truncated(name)} is not available on this node"
-        if "/" in name and SCRIPT_NAME.fullmatch(name) and not self._settings.allow_releases:
+        if "/" in name and SCRIPT_NAME.fullmatch(name) and not self._settings.scripts.allow_releases:
             return f"{problem}; to allow the scripts of releases, set scripts.allow_releases in its configuration"
-        if not self._settings.is_enabled:
+        if not self._settings.scripts.is_enabled:
             return f"{problem}; to allow scripts, set scripts.directories in its configuration"
         return f"{problem} (declared: {', '.join(known_names) or 'none'})"
 
@@ -171,17 +165,17 @@ class ScriptSources:
         return sources, problems
 
     def _iter_sources(self) -> Iterator[_Source]:
-        updates = self._updates
+        settings = self._settings
         agent_directories = {Path(os.path.realpath(path)): "the agent" for path in self._agent_directories}
-        policy_paths = [str(self._work_dir), updates.applications.directory]
-        for component in updates.components.values():
+        policy_paths = [str(self._work_dir), settings.applications.directory]
+        for component in settings.components.values():
             policy_paths += [component.config_directory, component.environment.get("DIRECTORY", "")]
         policy_directories = {Path(os.path.realpath(path)): "a policy" for path in policy_paths if path}
-        for directory in dict.fromkeys(self._settings.directories):
+        for directory in dict.fromkeys(settings.scripts.directories):
             yield _Source(directory=Path(directory), untrusted_directories=policy_directories | agent_directories)
-        if not self._settings.allow_releases:
+        if not settings.scripts.allow_releases:
             return
-        for name in sorted({*updates.components, *updates.applications.list_added()}):
+        for name in sorted({*settings.components, *settings.applications.list_added()}):
             if release := read_release_scripts(self._work_dir / COMPONENTS_DIRECTORY / name):
                 yield _Source(
                     directory=Path(release.directory, SCRIPTS_DIRECTORY),

@@ -87,7 +87,7 @@ class _Run:
             name: value.encode(errors="surrogateescape") for name, value in (invocation.environment | variables).items()
         }
         self._handle_events(0)  # The agent may have stopped the run while this process was starting.
-        if self._is_interrupted or self._is_cancelled:
+        if self._is_stopping():
             return None if self._is_interrupted else Reply(outcome=Outcome(signal=signal.SIGTERM.name))
         start_s = time.monotonic()
         try:
@@ -105,7 +105,7 @@ class _Run:
             return Reply(rejection=f"failed to start {invocation.program}: {error.strerror}{hint}")
         self._pid = process.pid
         try:
-            self._wait(lambda: self._returncode is not None or self._is_cancelled, invocation.timeout_s)
+            self._wait(lambda: self._returncode is not None or self._is_stopping(), invocation.timeout_s)
             has_exited, end_s = self._returncode is not None, time.monotonic()
             timed_out = not (has_exited or self._is_cancelled)
             if has_exited:
@@ -132,6 +132,9 @@ class _Run:
             json=json_capture,
         )
         return Reply(outcome=outcome)
+
+    def _is_stopping(self) -> bool:
+        return self._is_interrupted or self._is_cancelled
 
     def _interrupt(self, *_: object) -> None:
         self._is_interrupted = True

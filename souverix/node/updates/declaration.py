@@ -1,4 +1,4 @@
-"""Component and application settings in the agent's configuration file (docs/use/applications.md)."""
+"""The settings for components, applications and scripts, which both the agent and the updater service read."""
 
 from __future__ import annotations
 
@@ -42,6 +42,8 @@ SecretsDirectory = Annotated[
     str, Rule("an absolute path of letters, digits, '.', '_' and '-'", re.compile(r"(/[\w.-]+)*").fullmatch)
 ]
 
+_AbsolutePath = Annotated[str, Rule("an absolute path", re.compile(r"/[^\0]+").fullmatch)]
+
 _Seconds = Annotated[float, above_zero(86_400)]
 
 
@@ -65,7 +67,7 @@ class ComponentSettings:
     #: The hook is called again when the change is over or cancelled.
     before_change: Annotated[str, Rule("an absolute path", lambda path: path[:1] in ("", "/"))] = ""
     #: The directory that templates are rendered into. Required if the component has templates.
-    config_directory: Annotated[str, Rule("an absolute path", re.compile(r"/[^\0]+").fullmatch)] = ""
+    config_directory: _AbsolutePath = ""
     #: Shell command that fails if new configuration files are invalid. Overrides the release manifest.
     validate: Command = ""
     #: Shell command that makes the component reload its configuration files. Overrides the release manifest.
@@ -134,11 +136,27 @@ class ApplicationSettings:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ScriptSettings:
+    """The scripts that operators may run on this node (docs/reference/scripts.md). By default, there are none."""
+
+    #: Directories that contain scripts, each an executable NAME with its declaration NAME.toml.
+    directories: Annotated[tuple[_AbsolutePath, ...], max_entries(16)] = ()
+    #: Whether operators may run the scripts of installed releases, which are named COMPONENT/SCRIPT.
+    allow_releases: bool = False
+
+    @property
+    def is_enabled(self) -> bool:
+        """Whether the node's owner allows any scripts."""
+        return bool(self.directories) or self.allow_releases
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class UpdaterServiceSettings:
     """The part of the agent's configuration that the updater service uses."""
 
     components: Components = field(default_factory=dict)
     applications: ApplicationSettings = field(default_factory=ApplicationSettings)
+    scripts: ScriptSettings = field(default_factory=ScriptSettings)
     secrets_directory: SecretsDirectory = ""
 
 

@@ -76,8 +76,8 @@ def _hand_over(connection: socket.socket, command: Sequence[str], slots: threadi
     try:
         with connection:
             environment = os.environ | {RUN_VARIABLE: run_id}
-            process = subprocess.run(command, stdin=connection, env=environment, start_new_session=True, check=False)
-            if process.returncode:  # The process was killed before it could stop the script.
+            process = subprocess.Popen(command, stdin=connection.fileno(), env=environment, start_new_session=True)
+            if process.wait():  # The process was killed before it could stop the script.
                 kill_orphans(run_id)
     except OSError as error:
         EventLog().error("script_socket_failed", cause=error)

@@ -152,7 +152,7 @@ async def test_a_new_script_is_listed_and_validated(node: Node) -> None:
     node.write("touch $PIDS", timeout_s=7, parameters={"mode": {"type": "choice", "choices": ["a"], "default": "a"}})
     script = await node.scripts.find(RunScript(script="test"))
     assert list((await node.scripts.list_scripts()).scripts) == [script]
-    assert (script.timeout.seconds, script.parameters[0].choices) == (7, ["a"])
+    assert (script.timeout.seconds, list(script.parameters[0].choices)) == (7, ["a"])
     with pytest.raises(CommandRejected, match="must be one of a"):
         await node.run(mode="b")
     with pytest.raises(CommandRejected, match="not declared read-only"):

@@ -51,7 +51,8 @@ class Site:
 
     def issue(self, script: str, *options: str) -> str:
         output = self.ctl("command", "run-script", NODE, "--script", script, *options, "-o", "json")
-        return str(json.loads(output)["command"]["name"].removeprefix("commands/"))
+        response, _ = json.JSONDecoder().raw_decode(output)  # A hint on standard error follows.
+        return str(response["command"]["name"].removeprefix("commands/"))
 
     def await_result(self, command: str) -> dict[str, Any]:
         def read() -> dict[str, Any]:
@@ -94,7 +95,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         site.node.run("sh", "-c", f"dpkg --install {BUILT}/souverix-node_*_$(dpkg --print-architecture).deb")
         shell.run(f"{START}{generate_key}\nssh {NODE} 'cat > /root/node.pins.toml' < node.pins.toml")
         site.node.run("sh", "-ec", f"cd /root\n{allow}")
-        shell.run(deploy)
+        assert "\nVERIFIED" in shell.run(deploy)
         try:
             wait_until(
                 lambda: "diagnostics/interfaces" in site.ctl("describe", "node", NODE),

@@ -13,12 +13,12 @@ import pytest
 from souverix.agent.v1 import nodelink_pb2
 from souverix.fleetsim.host import SyntheticHost
 from souverix.node.scripts.runner import Scripts
-from souverix.node.scripts.settings import ScriptSettings
 from souverix.node.settings import DecommissioningSettings, Settings
 from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.configuration import ConfigurationStore
 from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.ledger import Ledger
+from souverix.node.updates.declaration import ScriptSettings
 from souverix.node.work.actions import Workers
 from souverix.node.work.applier import Applier
 from souverix.node.work.collected_logs import CollectedLogs

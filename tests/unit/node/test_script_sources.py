@@ -13,10 +13,9 @@ from souverix.node.diagnosis.check import find_config_warnings
 from souverix.node.errors import CommandRejected
 from souverix.node.scripts import service
 from souverix.node.scripts.protocol import Invocation, Operation, Request
-from souverix.node.scripts.settings import ScriptSettings
 from souverix.node.scripts.sources import MAX_PROBLEMS, MAX_SCRIPTS, ScriptSources
 from souverix.node.settings import Settings
-from souverix.node.updates.declaration import UpdaterServiceSettings
+from souverix.node.updates.declaration import ScriptSettings, UpdaterServiceSettings
 from tests.support.builders.scripts import write_script
 
 PARAMETERS = {
@@ -29,7 +28,7 @@ PARAMETERS = {
 
 def get_sources(*directories: Path) -> ScriptSources:
     settings = ScriptSettings(directories=tuple(map(str, directories)))
-    return ScriptSources(settings, UpdaterServiceSettings(), Path("/nowhere"))
+    return ScriptSources(UpdaterServiceSettings(scripts=settings), Path("/nowhere"))
 
 
 def prepare(sources: ScriptSources, name: str = "test", **fields: Any) -> Invocation:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import base64
 import shutil
-import time
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -15,94 +13,21 @@ from souverix.node.diagnosis.check import find_config_warnings
 from souverix.node.settings import Settings
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.storage.tpm_secrets import TpmSecrets
-from souverix.node.updates import verification
-from souverix.node.updates.applications import Applications
-from souverix.node.updates.component import Component
-from souverix.node.updates.declaration import (
-    APPLICATION_FILE,
-    WIPE_FILE,
-    ApplicationSettings,
-    ComponentSettings,
-    UpdaterServiceSettings,
-    list_applications,
-)
-from souverix.node.updates.records import ComponentRecord, Release, Target, Update, write_record
+from souverix.node.updates.declaration import WIPE_FILE, ApplicationSettings, ComponentSettings, list_applications
+from souverix.node.updates.records import ComponentRecord, Target, Update, write_record
 from souverix.node.updates.states import UpdateState
-from souverix.node.updates.verifier import handle_request
 from souverix.node.work.applications import ApplicationNames
 from souverix.node.work.components import Components
 from souverix.settings.applications import MAX_APPLICATIONS, PURGED, REMOVED
 from souverix.tpm.keys import NodeKeys
-from souverix.trust.documents import sha256_digest
 from souverix.trust.secret_values import encrypt_secret
+from tests.process.node.updates.application_node import OWNER, Node
+from tests.process.node.updates.application_node import node as node
 from tests.process.secret_search import files_leaking
-from tests.support.builders.signers import Signer, pins_text
+from tests.support.builders.signers import pins_text
 from tests.support.builders.tar_releases import application
 from tests.unit.node.updates.soaking_node import HOOK
 from tools.lab.swtpm import Swtpm
-
-OWNER = Signer("owner")
-
-
-class Node:
-    """A service whose owner allows `files`, and has one component."""
-
-    def __init__(self, path: Path) -> None:
-        self.path, self.state_dir, self.apps = path, path / "agent", path / "apps"
-        self.pins_file, self.now_s = path / "node.pins.toml", 0.0
-        self.start()
-
-    def start(self, secrets_directory: str = "") -> None:
-        environment = {"DIRECTORY": str(self.apps / "taken/below"), "UNIT": "own"}
-        declared = UpdaterServiceSettings(
-            components={"own": ComponentSettings(updater="systemd", environment=environment)},
-            applications=ApplicationSettings(updaters=("files",), directory=str(self.apps), start_timeout_s=15),
-            secrets_directory=secrets_directory,
-        )
-        self.components: dict[str, Component] = {}
-        self._applications = Applications(declared, self.state_dir, self.path / "service", self.pins_file)
-
-    def shared(self, name: str) -> Path:
-        directory = self.state_dir / "components" / name
-        (directory / "payloads").mkdir(parents=True, exist_ok=True)
-        (directory / APPLICATION_FILE).touch()
-        return directory
-
-    def release(self, version: str, content: bytes = b"", name: str = "web") -> Target:
-        content = content or application(name, version)
-        digest = sha256_digest(content)
-        (self.shared(name) / "payloads" / digest.removeprefix("sha256:")).write_bytes(content)
-        release = Release(digest=digest, signatures=(base64.b64encode(OWNER.signature(digest)).decode(),))
-        return Target(version=version, payload=digest, release=release, updater="files")
-
-    def step(self) -> None:
-        self.now_s += 10
-        self._applications.refresh(self.components)
-        for component in self.components.values():
-            component.step()
-
-    def follow(self, target: Target, name: str = "web") -> Update:
-        write_record(self.shared(name), target)
-        for _ in range(30):
-            self.step()
-            if self.components[name].record.update is None:
-                return self.components[name].record.history[0]
-        pytest.fail(str(self.components[name].record))
-
-    def files(self) -> list[str]:
-        return sorted(path.name for path in (self.apps / "web").iterdir())
-
-    def calls(self) -> list[str]:
-        file = self.apps / "calls"
-        return file.read_text().splitlines() if file.exists() else []
-
-
-@pytest.fixture
-def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
-    made, monotonic = Node(tmp_path), time.monotonic
-    monkeypatch.setattr(time, "monotonic", lambda: monotonic() + made.now_s)
-    monkeypatch.setattr(verification, "_run_verifier", handle_request)
-    return made
 
 
 def test_data_survives_removal_but_not_a_purge(node: Node) -> None:

@@ -10,15 +10,14 @@ from pathlib import Path
 import pytest
 
 from souverix.node.errors import CommandRejected
-from souverix.node.scripts.protocol import Invocation, Operation, Request
-from souverix.node.scripts.settings import ScriptSettings
+from souverix.node.scripts.protocol import Invocation, Operation, Reply, Request
 from souverix.node.scripts.sources import ScriptSources
-from souverix.node.updates.declaration import ApplicationSettings, UpdaterServiceSettings
+from souverix.node.updates.declaration import ApplicationSettings, ScriptSettings, UpdaterServiceSettings
 from souverix.node.updates.records import Release, Target, Verification, VerificationGrade, write_record
 from souverix.node.updates.states import UpdateState
 from souverix.settings.applications import REMOVED
-from tests.process.node.updates.test_applications import OWNER, Node
-from tests.process.node.updates.test_applications import node as node
+from tests.process.node.updates.application_node import OWNER, Node
+from tests.process.node.updates.application_node import node as node
 from tests.support.builders.scripts import write_script
 from tests.support.builders.signers import Signer, pins_text
 
@@ -35,8 +34,8 @@ def publish(node: Node, version: str, *, check: str = "true") -> Target:
 
 
 def get_sources(node: Node, *, allow_releases: bool = True) -> ScriptSources:
-    updates = UpdaterServiceSettings(applications=ApplicationSettings(directory=str(node.apps)))
-    return ScriptSources(ScriptSettings(allow_releases=allow_releases), updates, node.path / "service")
+    applications, scripts = ApplicationSettings(directory=str(node.apps)), ScriptSettings(allow_releases=allow_releases)
+    return ScriptSources(UpdaterServiceSettings(applications=applications, scripts=scripts), node.path / "service")
 
 
 def prepare(node: Node, name: str = "web/show", *, allow_releases: bool = True) -> Invocation:
@@ -62,7 +61,7 @@ def test_scripts_are_installed_rolled_back_and_removed_with_their_release(node: 
     assert node.follow(publish(node, "2", check="false")).state is UpdateState.ROLLED_BACK
     assert list_versions(node) == {"web/show": "1"}
     node.follow(Target(updater=REMOVED))
-    assert get_sources(node).list_scripts().scripts == get_sources(node).list_scripts().problems == ()
+    assert get_sources(node).list_scripts() == Reply()
 
 
 def test_a_running_script_keeps_its_files_when_the_release_is_replaced(node: Node) -> None:
