@@ -53,6 +53,7 @@ nav:
       - use/console.md
       - use/api.md
       - use/commands.md
+      - use/scripts.md
       - use/policies.md
       - use/applications.md
       - use/rollouts.md

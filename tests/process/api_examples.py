@@ -100,7 +100,7 @@ def check_example(users: ExampleUsers, *command: str | Path) -> None:
     for allowed in map(run_with, (users.operator, users.pinned_operator)):
         assert allowed.returncode == 0, allowed.stderr
         assert NODE in allowed.stdout
-        assert "DELIVERY_STATE_SUCCEEDED" in allowed.stdout
+        assert "SUCCEEDED" in allowed.stdout
 
     denied = run_with(users.viewer)
     assert denied.returncode != 0

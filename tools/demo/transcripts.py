@@ -16,6 +16,9 @@ _VARIABLE = {
     "DURATION": r"\b(?:[\d.]+(?:ms|s|m|h|d))+\b",
     "SEQUENCE": r"(?:(?<=-control-)|(?<=/control/)|(?<=/audit/))\d+",
     "EVENTS": r"\b\d+ (?:events?|already known)\b",
+    # Nodes finish a script in any order, and report on the disk of the machine that runs them.
+    "NODE": r"(?m)^\S+(?= +SUCCEEDED +exit code 0 +DURATION)",
+    "USAGE": r'\d+(?=% full)|(?:(?<=used_pct: )|(?<="used_pct": ))\d+',
     "REPLICA": r"\br[12]\b",
 }
 

@@ -1,10 +1,10 @@
-"""Pings a node and watches the result. `souverixctl config env` prints the environment variables."""
+"""Pings a node and prints the result. `souverixctl config env` prints the environment variables."""
 
 import os
 import sys
 
 from souverix.client import Client, Context
-from souverix.v1.command_pb2 import DeliveryState, IssueCommandRequest, WatchDeliveriesRequest
+from souverix.v1.command_pb2 import IssueCommandRequest
 
 address, certs, server_name = (os.environ.get(name, "") for name in ("ADDR", "CERTS", "SERVER_NAME"))
 if len(sys.argv) != 2 or not (address and certs and server_name):
@@ -12,9 +12,6 @@ if len(sys.argv) != 2 or not (address and certs and server_name):
 node = sys.argv[1]
 
 with Client(Context(server=address, tls=certs, server_name=server_name)) as client:
-    issued = client.call(IssueCommandRequest(targets={"nodes": [node]}, action={"ping": {}}))
-
-    # The stream ends when the command has finished on every target.
-    for update in client.stream(WatchDeliveriesRequest(name=issued.command.name)):
-        if update.HasField("changed"):
-            print(update.changed.node, DeliveryState.Name(update.changed.state))
+    command = client.command(IssueCommandRequest(targets={"nodes": [node]}, action={"ping": {}}))
+    for result in command.results():
+        print(result.node, result.state)
