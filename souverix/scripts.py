@@ -16,6 +16,9 @@ SCRIPT_NAME: Final = re.compile(rf"(?:{_NAME_PART}/)?{_NAME_PART}")
 #: A parameter's name, which becomes part of an environment variable.
 PARAMETER_NAME: Final = re.compile(r"[a-z][a-z0-9_]{0,62}")
 
+#: The longest timeout that a script can declare.
+MAX_TIMEOUT_S: Final = 3_600.0
+
 MAX_PARAMETERS: Final = 32
 MAX_VALUE_BYTES: Final = 4096
 

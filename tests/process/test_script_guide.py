@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import tomlkit
 
-from souverix.v1 import node_pb2
+from souverix.v1 import command_pb2, node_pb2
 from tests.process.api_examples import run_shell
 from tests.process.updated_nodes import TOP
 from tests.support.processes.operator_shell import read_section, read_shell_blocks
@@ -46,8 +46,8 @@ class Reader:
         self.environment = {"SOUVERIX_CONTEXTS": str(home / "contexts.toml")}
 
     def run(self, commands: str) -> str:
-        """Runs commands, and returns their standard output. Variables persist."""
-        script = f"set -a\n. ./variables\n{commands}\nexport -p > variables"
+        """Runs commands, and returns their standard output. Variables persist. The umask is Ubuntu's."""
+        script = f"set -a; umask 002\n. ./variables\n{commands}\nexport -p > variables"
         return run_shell(script, self.home, **self.environment)
 
     def follow(self, anchor: str, prelude: str = "") -> None:
@@ -59,6 +59,15 @@ class Reader:
                 for step in sessions_in(f"```console\n{content}```")[0]:
                     output = self.run(prelude + step.command)
                     assert step.matches(output), f"$ {step.command}\n{output}"
+
+    def carry_bundle(self, source: str, target: str) -> None:
+        bundle = self.run(f"souverixctl --context {source} bundle export --to {target} --out other-stick/")
+        self.run(f"souverixctl --context {target} bundle import {bundle}")
+
+    def has_island_finished(self) -> bool:
+        with self.federation.client("island") as client:
+            commands = client.call(command_pb2.ListCommandsRequest(node="island-1")).commands
+        return {command.delivery.state for command in commands} == {command_pb2.DELIVERY_STATE_SUCCEEDED}
 
     def start_agents(self) -> None:
         """Starts the nodes with the guide's settings and pins. Their updater services are child processes."""
@@ -94,15 +103,14 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
 def test_a_signed_diagnostic_runs_on_every_node_including_an_air_gapped_one(reader: Reader) -> None:
     reader.follow("write-a-script")
     reader.follow("allow-scripts-on-the-nodes")
-    reader.run("souverixctl bundle export --to island --out down/; souverixctl --context island bundle import down/*")
+    reader.carry_bundle("global", "island")
     reader.start_agents()
-    reader.run("souverixctl --context island bundle export --to global --out up/; souverixctl bundle import up/*")
+    reader.carry_bundle("island", "global")
 
     reader.follow("ship-the-script-in-a-signed-release")
     reader.follow("from-the-command-line")
     [define_api] = read_shell_blocks("use/api.md#connect-to-a-controller")
     reader.follow("with-grpcurl", prelude=define_api)
-    eventually(lambda: reader.follow("verify"))
 
     program = dict(read_blocks("from-python"))["python"]
     assert len([line for line in program.splitlines() if line]) == 5
@@ -111,7 +119,9 @@ def test_a_signed_diagnostic_runs_on_every_node_including_an_air_gapped_one(read
         assert python.stdout is not None
         try:
             lines = [python.stdout.readline() for _ in range(3)]
-            reader.follow("include-an-air-gapped-site")
+            reader.follow("send-the-command")
+            wait_until(reader.has_island_finished, "the results at the air-gapped site")
+            reader.follow("collect-the-results")
             lines += python.stdout
             assert python.wait() == 0
         finally:
@@ -121,3 +131,4 @@ def test_a_signed_diagnostic_runs_on_every_node_including_an_air_gapped_one(read
     assert sorted(node for node, _, _ in results) == sorted(NODES)
     for _, state, document in results:
         assert (state, [*ast.literal_eval(document)]) == ("SUCCEEDED", ["used_pct"])
+    eventually(lambda: reader.follow("verify"))

@@ -115,6 +115,7 @@ class Demo:
         """Starts the agents of all nodes. Only `HOST_NODE` has a process of its own."""
         federation, directory = self.federation, self.agent_directory
         directory.mkdir()
+        scripts = {"directories": [str(_install_scripts(directory / "scripts"))]}
 
         def configure(zone: str, name: str, kind: Kind, **settings: object) -> None:
             # Most of these agents run without a renewer. With the default lifetime, they would fail within a day.
@@ -129,12 +130,14 @@ class Demo:
 
         configure(HARBOUR_ZONE, RELAY, Kind.RELAY, listen=federation.relay_address(RELAY), report_interval_s=30)
         for node in FERRIES:
-            configure(HARBOUR_ZONE, node, Kind.NODE, software_version=ApplianceHost(node).software_version)
+            configure(
+                HARBOUR_ZONE, node, Kind.NODE, software_version=ApplianceHost(node).software_version, scripts=scripts
+            )
         for node in PAIR:
             (files := directory / f"{node}-files").mkdir()
             environment = {"DIRECTORY": str(files), "CHECK": CHECK_COMMAND}
             component = {"updater": "files", "environment": environment, "healthy_s": 0.1}
-            configure(ZONE, node, Kind.NODE, components={COMPONENT: component})
+            configure(ZONE, node, Kind.NODE, components={COMPONENT: component}, scripts=scripts)
 
         command = [sys.executable, "-P", "-m", "tools.demo.nodes", str(directory)]
         for zone, count in SIMULATED.items():
@@ -145,12 +148,22 @@ class Demo:
 
         # This agent serves its own log file instead of systemd's journal.
         config = federation.directory / f"agent-{HOST_NODE}.toml"
-        config.write_text(tomlkit.dumps({"tunnels": {"logs": {"souverix": str(config.with_suffix(".log"))}}}))
+        tunnels = {"logs": {"souverix": str(config.with_suffix(".log"))}}
+        config.write_text(tomlkit.dumps({"tunnels": tunnels, "scripts": scripts}))
         federation.start_agent(ZONE, HOST_NODE, f"--config={config}")
 
     def start_voyages(self) -> None:
         """Sends the ferries that are in port on one voyage."""
         self.federation.processes["agent/nodes"].process.send_signal(DEPARTURE_SIGNAL)
+
+
+def _install_scripts(directory: Path) -> Path:
+    """Copies the demo's scripts to a new directory. Agents would ignore them in a clone that a group can write."""
+    directory.mkdir(mode=0o755)
+    for source in (Path(__file__).parent / "scripts").iterdir():
+        (directory / source.name).write_bytes(source.read_bytes())
+        (directory / source.name).chmod(0o644 if source.suffix else 0o755)
+    return directory
 
 
 def _node_specs(zone: str) -> Iterator[tuple[str, node_pb2.NodeSpec]]:

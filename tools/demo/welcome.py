@@ -28,7 +28,7 @@ def suggest_commands(*, uses_etcd: bool) -> list[str]:
     return [
         f"souverixctl --context {REGION} get controllers",
         "souverixctl get attention",
-        f"souverixctl command ping {HOST_NODE} --wait",
+        f"souverixctl command run-script {HOST_NODE} --script disk --read-only --wait",
         f"souverixctl logs {HOST_NODE}",
         f"souverixctl rollout status {ROLLOUT}",
         *(["demo failover"] if uses_etcd else []),

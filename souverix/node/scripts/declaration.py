@@ -10,10 +10,8 @@ from enum import StrEnum
 from typing import Annotated, Final
 
 from souverix.formatting import quote_truncated
-from souverix.scripts import MAX_PARAMETERS, MAX_VALUE_BYTES, PARAMETER_NAME
+from souverix.scripts import MAX_PARAMETERS, MAX_TIMEOUT_S, MAX_VALUE_BYTES, PARAMETER_NAME
 from souverix.settings.declaration import COERCE_TO_STRING, Rule, above_zero, from_table, max_entries
-
-MAX_TIMEOUT_S: Final = 3_600.0
 
 MAX_DECLARATION_BYTES: Final = 8 * 1024
 """Size limit for a declaration file. The node reports all of its declarations."""

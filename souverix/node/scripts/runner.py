@@ -13,7 +13,6 @@ from typing import Final
 
 from souverix.node.clock import duration
 from souverix.node.errors import CommandRejected, ScriptInterrupted
-from souverix.node.scripts.declaration import MAX_TIMEOUT_S
 from souverix.node.scripts.protocol import (
     MAX_MESSAGE_BYTES,
     DeclaredScript,
@@ -32,6 +31,7 @@ from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.updates.declaration import get_service_directory
 from souverix.node.updates.script_socket import open_socket_path
 from souverix.node.updates.updater import RUN_VARIABLE, kill_orphans
+from souverix.scripts import MAX_TIMEOUT_S
 from souverix.tasks import first_done
 from souverix.v1 import command_pb2, script_pb2
 

@@ -19,12 +19,11 @@ from souverix.client import ApiError, CommandResult
 from souverix.client.command_results import CommandProgress, format_nodes
 from souverix.client.errors import ClientError, WaitedTooLong
 from souverix.formatting import enum_field_name, format_count, format_duration, format_size
+from souverix.scripts import MAX_TIMEOUT_S
 from souverix.v1 import command_pb2
 
 #: Extra wait for results to propagate back from the delivering controller.
 WAIT_MARGIN_S = 30.0
-#: How long a command can still run after its lifetime has ended. This is the longest timeout of a script.
-MAX_RUN_S = 3600.0
 #: The summary has at most this many rows, each of which names at most `MAX_NODES_PER_GROUP` nodes.
 MAX_GROUPS = 20
 MAX_NODES_PER_GROUP = 5
@@ -243,7 +242,8 @@ def _watch_deliveries(
         return
     start_limit_s = _estimate_completion_s(command) + WAIT_MARGIN_S
     start_deadline_s = time.monotonic() + start_limit_s
-    for reply in session.connection.watch(request, start_limit_s + MAX_RUN_S):
+    # A script that starts just before the expiry can still run until its own timeout.
+    for reply in session.connection.watch(request, start_limit_s + MAX_TIMEOUT_S):
         yield reply
         if reply.bookmark and time.monotonic() >= start_deadline_s:
             states = {delivery.state for delivery in progress.pending.values()}
