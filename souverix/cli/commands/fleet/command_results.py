@@ -7,7 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from souverix.cli.errors import ResultsAwaitBundle
 from souverix.cli.output.json_yaml import write_yaml
@@ -40,12 +40,12 @@ def format_counts(counts_by_state: Mapping[str, int]) -> str:
     return ", ".join(f"{count} {state}" for state, count in counts_by_state.items())
 
 
-def _format_output(output: Mapping[str, Any]) -> str:
-    """Formats the output of an action other than a script as "key=value" pairs."""
+def _format_output(result: CommandResult) -> str:
+    """Formats the output of an action other than a script as "key=value" pairs, without repeating the node."""
     return ", ".join(
         f"{key}={json.dumps(value, sort_keys=True) if isinstance(value, dict | list) else value}"
-        for key, value in sorted(output.items())
-        if value not in ("", None)
+        for key, value in sorted(result.output.items())
+        if value not in ("", None) and key != "node"
     )
 
 
@@ -54,7 +54,7 @@ def summarize_delivery(delivery: command_pb2.Delivery) -> str:
     if delivery.blocking_group:
         return f"blocked by redundancy group {delivery.blocking_group}"
     result = CommandResult.from_delivery(delivery)
-    return _summarize(result) or _format_output(result.output)
+    return _summarize(result) or _format_output(result)
 
 
 def _summarize(result: CommandResult) -> str:
@@ -78,7 +78,7 @@ def print_result(output: Output, result: CommandResult, same_as: str = "") -> No
         result.reason,
         _describe_ending(result),
         "" if result.duration_s is None else format_duration(result.duration_s),
-        _format_output(result.output),
+        _format_output(result),
     ]
     lines = list(_format_script_output(result))
     if same_as and len(lines) > 1:
