@@ -74,7 +74,9 @@ def test_every_required_ui_element_names_an_existing_browser_test() -> None:
 def shell_lines(page: Path) -> list[str]:
     """Returns the commands in a page's shell sessions, with continuations joined and without prompts or comments."""
     fences = re.findall(r"^ *```(\w+)\n(.*?)^ *```", page.read_text(), re.DOTALL | re.MULTILINE)
-    lines = [line for language, text in fences if language in SHELL for line in text.replace("\\\n", " ").splitlines()]
+    here_document = re.compile(r"<< ?'?(\w+)'?\n.*?^ *\1$", re.DOTALL | re.MULTILINE)
+    sessions = (here_document.sub("", text) for language, text in fences if language in SHELL)
+    lines = [line for text in sessions for line in text.replace("\\\n", " ").splitlines()]
     return [line.strip().removeprefix("$ ") for line in lines]
 
 
