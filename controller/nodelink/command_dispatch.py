@@ -26,14 +26,19 @@ from controller.fleet.commands.deliverer import (
     Deliverer,
     DelivererInput,
     Effect,
+    Interrupted,
     LinkClosed,
     LinkOpened,
+    NodeMessage,
+    OutcomeRecovered,
     RecordDelivery,
     RecordedDelivery,
+    RequestPermit,
+    ScriptStarted,
     SendCancel,
     SendCommand,
 )
-from controller.fleet.commands.delivery import Delivery, DeliveryTarget, Semantics
+from controller.fleet.commands.delivery import OUTCOMES, Delivery, DeliveryTarget, Semantics
 from controller.fleet.commands.messages import (
     CommandForNodes,
     answer_from_result,
@@ -42,6 +47,7 @@ from controller.fleet.commands.messages import (
     delivery_to_message,
     get_command_subject,
     get_delivery_key,
+    get_delivery_record,
 )
 from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.desired.change_rules import check_levels, get_inherited_freezes
@@ -61,8 +67,8 @@ from controller.replica.retrying_commits import commit, split_submissions
 from controller.scheduling.sliced_scan import iter_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.telemetry.commands import CommandTraces
-from federation.events.aspects import COMMAND, COMMAND_CANCEL, LIFECYCLE
-from federation.events.clock import MAX_AHEAD_MS, hlc_to_ms
+from federation.events.aspects import COMMAND, COMMAND_CANCEL, DELIVERY, LIFECYCLE
+from federation.events.clock import MAX_AHEAD_MS
 from federation.events.codec import Write
 from federation.events.identifiers import Key
 from federation.events.incarnations import FIRST_INCARNATION
@@ -70,6 +76,7 @@ from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
+from souverix.command_reasons import INTERRUPTED, RESULT_REASONS, RUNNING
 from souverix.v1 import command_pb2
 
 _log = logging.getLogger(__name__)
@@ -99,6 +106,7 @@ class Dispatcher:
         self._needs_rebuild = False
         self._has_dropped_inputs = False
         self._has_recovered = True
+        self._is_restored = False
         self._domains: frozenset[str] = frozenset()
         #: None while the deliverer is being rebuilt.
         self._deliverer: Deliverer | None = None
@@ -123,13 +131,23 @@ class Dispatcher:
         self._enqueue(LinkClosed(link.node))
 
     def on_result(self, link: Link, result: nodelink_pb2.CommandResult) -> None:
-        """Queues a node's command result for processing."""
+        """Queues a node's command result, or its notice about a command, for processing."""
+        target = DeliveryTarget(link.domain, result.command_id, link.node)
+        if result.state == command_pb2.DELIVERY_STATE_DISPATCHED:
+            self._on_notice(link, target, result)
+            return
         prepare_result(self._replica, link.domain, result)
         answer = answer_from_result(result)
         if answer is not None:
-            target = DeliveryTarget(link.domain, result.command_id, link.node)
             self._traces.record_result(target, result)
-            self._enqueue(Answered(target, answer, None))
+            self._enqueue(Answered(target, answer, None, result.reason if result.reason in RESULT_REASONS else ""))
+
+    def _on_notice(self, link: Link, target: DeliveryTarget, notice: nodelink_pb2.CommandResult) -> None:
+        if notice.reason == RUNNING:
+            self._enqueue(ScriptStarted(target, notice.timeout.seconds * 1000 + notice.timeout.nanos // 1_000_000))
+        elif notice.reason == INTERRUPTED:
+            link.held_commands -= {target.command_id}
+            self._enqueue(Interrupted(target))
 
     def has_pending_work(self, link: Link) -> bool:
         """Returns whether a command or cancellation may be about to be sent over the link."""
@@ -164,6 +182,7 @@ class Dispatcher:
                     effects += deliverer.step(item, self._clock.now_ms())
                 effects += deliverer.tick(self._clock.now_ms())
                 self._deliverer, self._effects = deliverer, effects
+                self._permit_requests = [effect.target for effect in effects if isinstance(effect, RequestPermit)]
                 await self._apply_effects(journal, effects)
                 self._effects = []
                 deliverer.mark_committed()
@@ -175,10 +194,11 @@ class Dispatcher:
         state = self._replica.state
         self._needs_rebuild, self._deliverer = False, None
         self._has_recovered = self._clock.has_recovered()
-        answers = [item for item in self._inbox if isinstance(item, Answered)]
-        if len(answers) >= MAX_INBOX // 2:
-            answers, link_ids = [], {}
-        self._inbox, self._has_dropped_inputs = deque(answers), False
+        messages = [item for item in self._inbox if isinstance(item, NodeMessage)]
+        if len(messages) >= MAX_INBOX // 2:
+            messages, link_ids = [], {}
+        self._inbox, self._has_dropped_inputs = deque(messages), False
+        self._is_restored = journal.identity.incarnation != FIRST_INCARNATION
         self._changed_commands.clear()
         self._permit_requests = []
         self._domains = delivered_domains(state.authority, journal.identity.controller)
@@ -186,9 +206,10 @@ class Dispatcher:
             journal.fencing_token,
             _rollback_cutoff_ms(journal, state),
             random.random,
-            self._accepts_action,
+            self._find_rejection,
             self._is_returning,
             self._may_change,
+            self._awaits_permit,
             self._find_blocking_group,
             has_recovered=self._has_recovered,
         )
@@ -223,10 +244,17 @@ class Dispatcher:
             if domains != self._domains:
                 self._needs_rebuild = True
                 self._wake_event.set()
-        for key in applied_commit.select_keys(COMMAND, COMMAND_CANCEL):
-            if key.domain in self._domains:
-                self._changed_commands.append((key.domain, key.subject.partition("/")[2]))
-                self._wake_event.set()
+        state = self._replica.state
+        keys = [key for key in applied_commit.select_keys(COMMAND, COMMAND_CANCEL) if key.domain in self._domains]
+        # Loading a commit's commands can take several rounds, in which a later command must not come first.
+        for key in sorted(keys, key=lambda key: write.hlc if (write := state.winner(key)) else 0):
+            self._changed_commands.append((key.domain, key.subject.partition("/")[2]))
+            self._wake_event.set()
+        for key in applied_commit.select_keys(DELIVERY) if self._is_restored else ():
+            if key.domain in self._domains and len(state.siblings(key)) > 1:
+                record = self._load_delivery(DeliveryTarget(key.domain, *key.subject.split("/", 2)[1:]))
+                if record is not None and record[0].state in OUTCOMES:
+                    self._enqueue(OutcomeRecovered(record[0]))
 
     def _enqueue(self, item: DelivererInput) -> None:
         if len(self._inbox) >= MAX_INBOX:
@@ -269,28 +297,21 @@ class Dispatcher:
 
     # State lookups.
 
-    def _accepts_action(self, domain: str, node: str, action: command_pb2.Action) -> bool:
-        lifecycle = LIFECYCLE.read(self._replica.state, domain, f"nodes/{node}")
-        return accepts_command(lifecycle, action)
+    def _find_rejection(self, command: CommandForNodes, node: str) -> str:
+        """Returns the reason code why a command must not be sent to a node, or an empty string."""
+        lifecycle = LIFECYCLE.read(self._replica.state, command.domain, f"nodes/{node}")
+        return "" if accepts_command(lifecycle, command.action) else "NODE_ISOLATED"
 
-    def _may_change(self, command: CommandForNodes, node: str) -> bool:
-        """Returns whether a command may change a node now. Queues a request if only a permit is missing."""
-        if not self._meets_constraints(command, node):
-            return False
-        if awaits_permit(self._replica.state, command, node, self._clock.now_ms()):
-            self._permit_requests.append(DeliveryTarget(command.domain, command.command_id, node))
-            return False
-        return True
+    def _awaits_permit(self, command: CommandForNodes, node: str) -> bool:
+        return awaits_permit(self._replica.state, command, node, self._clock.now_ms())
 
     def _find_blocking_group(self, command: CommandForNodes, node: str) -> str:
         """Returns the name of the redundancy group that denies a command its permit, or an empty string."""
-        state, find_nodes = self._replica.state, self._replica.nodes.groups.find_known_nodes
-        if not awaits_permit(state, command, node, self._clock.now_ms()):
-            return ""
-        status = find_blocking_group(state, find_nodes, command.domain, node)
+        find_nodes = self._replica.nodes.groups.find_known_nodes
+        status = find_blocking_group(self._replica.state, find_nodes, command.domain, node)
         return status.group.name if status else ""
 
-    def _meets_constraints(self, command: CommandForNodes, node: str) -> bool:
+    def _may_change(self, command: CommandForNodes, node: str) -> bool:
         """Returns whether freezes and constraints currently allow a command to change a node."""
         domain, now_ms = command.domain, self._clock.now_ms()
         if command.job:
@@ -327,23 +348,22 @@ class Dispatcher:
         write = state.winner(Key(domain, subject, COMMAND))
         if write is None:
             return None
-        command = command_from_record(domain, write.body(), hlc_to_ms(write.hlc))
+        command = command_from_record(domain, write.body(), write.hlc)
         recorded_deliveries: dict[str, RecordedDelivery] = {}
         for node in command.nodes:
             record = self._load_delivery(DeliveryTarget(domain, command_id, node))
             if record is not None:
                 delivery, delivery_write = record
                 is_current_incarnation = delivery_write.origin == journal.identity.origin
-                is_current_term = is_current_incarnation and delivery.fencing_token == journal.fencing_token
                 recorded_deliveries[node] = RecordedDelivery(
-                    delivery, is_current_term, is_current_incarnation, link_ids.get(delivery.target)
+                    delivery, is_current_incarnation, link_ids.get(delivery.target)
                 )
         cancel = state.winner(Key(domain, subject, COMMAND_CANCEL))
         return CommandSeen(command, recorded_deliveries, cancel is not None)
 
     def _load_delivery(self, target: DeliveryTarget) -> tuple[Delivery, Write] | None:
         """Returns a target's delivery and the write that recorded it, or None if there is no record."""
-        write = self._replica.state.winner(get_delivery_key(target))
+        write = get_delivery_record(self._replica.state, get_delivery_key(target))
         delivery = delivery_from_message(target.domain, write.body()) if write else None
         return (delivery, write) if delivery is not None and write is not None else None
 
@@ -384,7 +404,7 @@ class Dispatcher:
             await commit(journal, partial(draft, group=group))
         desired_states = DesiredStates(self._replica.state)
         for effect in effects:
-            if not isinstance(effect, RecordDelivery):
+            if not isinstance(effect, RecordDelivery | RequestPermit):
                 self._send(effect, desired_states)
 
     def _find_effect_link(self, effect: SendCommand | SendCancel | AcknowledgeAnswer) -> Link | None:
@@ -392,7 +412,7 @@ class Dispatcher:
         link = self._links.get(effect.target.node)
         if link is None or not link.is_open or link.domain != effect.target.domain:
             return None
-        is_replaced = isinstance(effect, SendCommand) and effect.link_id != link.session.token
+        is_replaced = not isinstance(effect, AcknowledgeAnswer) and effect.link_id != link.session.token
         return None if is_replaced else link
 
     def _send(self, effect: SendCommand | SendCancel | AcknowledgeAnswer, desired_states: DesiredStates) -> None:
@@ -418,7 +438,13 @@ def _build_frame(
             action = desired_states.action_for(target.domain, target.node, effect.command.action)
             frame.command.action.CopyFrom(action)
         case SendCancel():
-            frame.cancel.command_id = target.command_id
+            frame.cancel.CopyFrom(
+                nodelink_pb2.CancelFrame(
+                    command_id=target.command_id,
+                    cause=f"CANCEL_CAUSE_{effect.cause.name}",
+                    may_have_started=effect.may_have_started,
+                )
+            )
         case AcknowledgeAnswer():
             frame.result_ack.command_id = target.command_id
     return frame
@@ -431,7 +457,7 @@ def _build_link_opened(link: Link) -> LinkOpened:
     resent if an inbox overflow drops their results.
     """
     held_commands, link.held_commands = link.held_commands, frozenset()
-    return LinkOpened(link.node, link.domain, link.session.token, held_commands)
+    return LinkOpened(link.node, link.domain, link.session.token, link.agent_instance_id, held_commands)
 
 
 def _fill_command_frame(frame: nodelink_pb2.CommandFrame, effect: SendCommand, now_ms: int) -> None:
@@ -442,7 +468,7 @@ def _fill_command_frame(frame: nodelink_pb2.CommandFrame, effect: SendCommand, n
         if command.semantics is Semantics.AT_MOST_ONCE
         else command_pb2.DELIVERY_SEMANTICS_AT_LEAST_ONCE
     )
-    frame.max_result_bytes = command.max_result_bytes
+    frame.max_result_bytes, frame.may_have_started = command.max_result_bytes, effect.may_have_started
     set_time(frame.expire_time, command.expire_ms)
     set_time(frame.send_time, now_ms)
 

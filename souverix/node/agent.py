@@ -212,9 +212,8 @@ class Agent:
 
     def _is_working(self) -> bool:
         """Returns whether a command, update, attestation or report is in progress."""
-        workers = (self._applier, self._attestations, self._reporter)
-        is_busy = self._ledger.count_unfinished() > 0 or any(worker.is_working for worker in workers)
-        return is_busy or self._components.is_updating()
+        workers = (self._commands, self._applier, self._attestations, self._reporter)
+        return any(worker.is_working for worker in workers) or self._components.is_updating()
 
     def _has_unacknowledged(self) -> bool:
         """Returns whether any report or command result is awaiting the controller's acknowledgement."""
@@ -262,6 +261,7 @@ class Agent:
             raise CommandRejected("the agent is embedded in another process and cannot restart")
         # Stop the link first, so that the restart command's result is sent by the restarted agent.
         self._link.stop(self._clock.monotonic_s())
+        self._commands.drop_waiting()
         self._restart_process()
 
     def _report_change(self) -> None:
@@ -286,6 +286,7 @@ class Agent:
         """Executes one side effect requested by the link state machine."""
         if isinstance(effect, effects.LinkClosed):
             self._link_watch.record_close(effect, self._clock.monotonic_s())
+            self._commands.drop_waiting()
             if self._tunnels is not None:
                 self._tunnels.close_all()
         match effect:
@@ -368,7 +369,7 @@ class Agent:
             case "pin_rotations":
                 self._try_write(lambda: self._rotations.store(frame.pin_rotations))
             case "cancel":
-                self._try_write(lambda: self._commands.cancel(frame.cancel.command_id))
+                self._commands.cancel(frame.cancel)
             case "result_ack":
                 self._try_write(lambda: self._ledger.acknowledge(frame.result_ack.command_id))
             case "leave_answer":
@@ -397,7 +398,7 @@ class Agent:
                 )
                 return _build_request(heartbeat=heartbeat)
             case effects.SendResult():
-                return _build_request(result=self._ledger.result(send.command_id))
+                return _build_request(result=self._commands.get_result(send.command_id))
             case effects.SendAttestation():
                 return _build_request(attestation=self._attestations.statement(send.nonce))
             case effects.SendReport():
@@ -501,11 +502,11 @@ class Agent:
             self._reporter.on_reconnected()
 
     def _queue_results(self) -> int:
-        """Queues all command results that the controller has not acknowledged, and returns their count."""
-        unacknowledged_results = self._ledger.unacknowledged()
-        for command_id in unacknowledged_results:
+        """Queues all command results and notices that the controller may lack, and returns their count."""
+        command_ids = self._commands.list_unreported()
+        for command_id in command_ids:
             self._link.queue_result(command_id)
-        return len(unacknowledged_results)
+        return len(command_ids)
 
     def _on_attested(self, nonce: bytes) -> None:
         self._link.on_attested(nonce)

@@ -19,9 +19,13 @@ US_PER_S = 1_000_000
 
 @dataclass(frozen=True, slots=True)
 class Clock:
-    """A monotonic clock and a wall clock."""
+    """A monotonic clock and a wall clock.
 
-    monotonic_s: Callable[[], float] = lambda: time.monotonic()
+    Unlike `time.monotonic`, the monotonic clock keeps counting while the host is suspended. Otherwise a command or a
+    connection would outlive its deadline by the length of the suspension.
+    """
+
+    monotonic_s: Callable[[], float] = lambda: time.clock_gettime(time.CLOCK_BOOTTIME)
     wall_us: Callable[[], int] = lambda: time.time_ns() // 1_000
 
 

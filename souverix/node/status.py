@@ -116,7 +116,7 @@ def _read_node_status(database: Database, row: Row) -> NodeStatus:
     counts = Counter(command["state"] for command in states)
     command_counts = {state.lower(): counts[state] for state in EntryState}
     command_counts["unacknowledged"] = database.query_int(
-        "SELECT COUNT(*) FROM command WHERE node = ? AND result IS NOT NULL AND acknowledged = 0", node
+        "SELECT COUNT(*) FROM command WHERE node = ? AND state = 'FINISHED' AND acknowledged = 0", node
     )
     return {
         "node": node,

@@ -7,6 +7,7 @@ from itertools import groupby
 
 import pytest
 
+from souverix.cli.exit_codes import ExitCode
 from souverix.v1.command_pb2 import ListCommandsRequest
 from tests.fleet.sites import Daemon, Sites, Strategy, format_window
 from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
@@ -209,6 +210,8 @@ def test_a_draining_job_lets_other_commands_run(sites: Sites) -> None:
     busy = start_drain(sites, JOB)
     sites.wait(MAX_POSTPONED_S)
     sites.ctl("command ping n1 --wait")
+    assert list_verbs(busy) == ["before-change"]
+    sites.ctl("command restart n1 --component unknown --wait", code=ExitCode.FAILED)
     sites.wait_until(lambda: list_verbs(busy) == [*CANCELLED, "before-change"], timeout_s=90)
     sites.wait(5)
     busy.has_calls = False

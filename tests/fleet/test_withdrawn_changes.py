@@ -14,6 +14,7 @@ from controller.sync.driver import SessionDriver
 from federation.errors import InvalidWrite
 from federation.sync import outbox
 from federation.sync.effects import Ingest
+from souverix.v1.command_pb2 import GetCommandRequest
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller
 from tests.fleet.sites import Daemon, Sites
 
@@ -128,7 +129,7 @@ def test_a_zone_whose_link_stays_down_resumes_its_own_commands(
     command_id = restart(zone, node)
     sites.wait_until(lambda: command_id in sent, timeout_s=100)
 
-    sites.wait(10)
+    sites.wait_until(lambda: zone.api.GetCommand(GetCommandRequest(name=f"commands/{command_id}")).command.done)
     zone.restart()
     command_id = restart(zone, node)
     sites.wait_until(lambda: command_id in sent, timeout_s=40)

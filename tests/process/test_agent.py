@@ -282,15 +282,13 @@ def test_agent_starts_from_persisted_state_without_a_controller(fleet: Fleet) ->
 
 def test_an_at_most_once_command_lost_with_its_agent_is_not_sent_again(fleet: Fleet) -> None:
     fleet.signal_agent(signal.SIGSTOP)
-    command = fleet.issue(ttl_s=4, semantics=AT_MOST_ONCE)
+    command = fleet.issue(semantics=AT_MOST_ONCE)
     fleet.wait_for(command, State.DELIVERY_STATE_DISPATCHED)
     fleet.federation.processes[f"agent/{NODE}"].kill()
     fleet.start_agent()
     fleet.wait_for(fleet.issue(), State.DELIVERY_STATE_SUCCEEDED)
-    delivery = fleet.wait_for(command, State.DELIVERY_STATE_EXPIRED)
-    assert delivery.reason == "NO_ANSWER"
-    assert delivery.attempts == 1
-    assert not any(command.split("/")[1] in line for line in fleet.status()["newest_commands"])
+    delivery = fleet.wait_for(command, State.DELIVERY_STATE_INDETERMINATE)
+    assert (delivery.reason, delivery.attempts) == ("NO_RECORD", 1)
 
 
 def test_at_least_once_command_is_delivered_after_the_agent_reconnects(fleet: Fleet) -> None:
@@ -390,7 +388,7 @@ def test_closed_enrollment_accepts_only_known_nodes(fleet: Fleet) -> None:
     fleet.federation.processes["agent/host-2"].stop()
 
 
-def test_unconfirmed_at_most_once_command_is_indeterminate_after_failover(fleet: Fleet) -> None:
+def test_the_agent_decides_the_outcome_of_an_at_most_once_command_after_a_failover(fleet: Fleet) -> None:
     fleet.federation.start_controller(ZONE, 2)
     fleet.start_agent("host-3")
     wait_until(lambda: _has_inventory(fleet, "host-3"), "the third host's inventory at the top")
@@ -400,13 +398,11 @@ def test_unconfirmed_at_most_once_command_is_indeterminate_after_failover(fleet:
     wait_until(lambda: fleet.federation.status(ZONE, 2), "the second replica stands by")
     fleet.federation.processes[f"{ZONE}/r1"].kill()
     assert fleet.federation.wait_for_leader(ZONE) == 2
-    delivery = fleet.wait_for(command, State.DELIVERY_STATE_INDETERMINATE)
-    assert delivery.reason == "LEADER_CHANGED"
     fleet.signal_agent(signal.SIGCONT, "host-3")
     fleet.wait_for(fleet.issue("host-3"), State.DELIVERY_STATE_SUCCEEDED)
     delivery = fleet.delivery(command)
     # The agent runs the command only if it reads it from the old connection before it notices that this is closed.
-    assert (delivery.state, delivery.late_result, delivery.attempts) in (
-        (State.DELIVERY_STATE_INDETERMINATE, False, 1),
-        (State.DELIVERY_STATE_SUCCEEDED, True, 1),
+    assert (delivery.state, delivery.attempts) in (
+        (State.DELIVERY_STATE_REJECTED, 1),
+        (State.DELIVERY_STATE_SUCCEEDED, 1),
     )

@@ -50,7 +50,6 @@ REVIEWED = {
     "souverix/node/link/dialled_call.py": (1, AWAITED),
     "souverix/node/updates/script_socket.py": (2, "the threads log failures, and the listener retries"),
     "souverix/node/updates/updater.py": (1, "the thread logs and retries"),
-    "souverix/node/work/commands.py": (1, AWAITED),
     "souverix/payloads/deltas.py": (1, AWAITED),
     "souverix/tasks.py": (2, "implements supervision"),
     "souverix/telemetry/buffer.py": (1, "the thread logs and retries"),

@@ -136,7 +136,7 @@ def machines() -> list[Machine]:
             "Command ledger",
             "souverix/node/storage/ledger.py",
             "The state of one command in the agent's local ledger.",
-            ledger.EntryState.PENDING,
+            ledger.EntryState.RUNNING,
             ledger.TRANSITIONS,
         ),
         Machine(

@@ -29,7 +29,7 @@ from controller.fleet.commands.messages import (
 )
 from controller.fleet.commands.targets import resolve_targets
 from controller.fleet.rollouts.jobs import JOB_KIND
-from controller.fleet.state_view import StateView, is_retired
+from controller.fleet.state_view import StateView
 from controller.fleet.twin.fields import check_text, parse_resource_id
 from controller.fleet.twin.hops import estimate_air_gap_delay_ms, is_behind_air_gap
 from controller.readmodel.snapshot import Snapshot
@@ -48,9 +48,9 @@ from controller.rpc.writes import write
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import DomainOutOfScope, InvalidField, NotFound, WrongState
 from federation.events.aspects import COMMAND, COMMAND_CANCEL
+from federation.events.clock import ms_to_hlc
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
-from federation.state.state import FederationState
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import command_pb2
 
@@ -135,7 +135,7 @@ class CommandService(ServicePart):
         if request.validate_only:
             snapshot = await self._take_snapshot(list(records))
             reply.forecasts.extend(
-                forecast_targets(snapshot, self._state, command_from_record(domain, record, snapshot.now_ms))
+                forecast_targets(snapshot, self._state, command_from_record(domain, record, ms_to_hlc(snapshot.now_ms)))
                 for domain, record in records.items()
             )
         return reply
@@ -275,32 +275,28 @@ class CommandService(ServicePart):
     ) -> AsyncIterator[command_pb2.WatchDeliveriesResponse]:
         """Streams deliveries and their changes, until the command is done or the stream reaches its maximum age.
 
-        An indeterminate delivery keeps the stream open until the command expires, because a late result can resolve it.
+        An INDETERMINATE delivery counts as done, although a late result can still replace it.
         """
         replica, command_id = self._replica, parse_resource_id(request.name, "commands")
         command = _require_command(self._state, command_id)
         target_count, has_logs = command.target_count, command.action.HasField("collect_logs")
         view = _DeliveryView(replica, caller, command_id)
-        watch, progress = Watch(replica, view, request), _ClientProgress(self._state, view)
-        if request.resume_token:  # The client already has the deliveries that are not sent again.
-            for node in view.items():
-                progress.record(view.show(node))
+        watch = Watch(replica, view, request)
+        # A client that resumes already has the deliveries that are not sent again.
+        known_nodes = view.items() if request.resume_token else ()
+        finished_nodes = {node for node in known_nodes if view.show(node).state in FINISHED}
         has_sent_initial = False
         async with aclosing(watch.events(request.resume_token)) as events:
             async for event in events:
                 reply = to_watch_response(event, command_pb2.WatchDeliveriesResponse)
                 if has_logs:
                     await self._audit_log_reads(caller, request, [reply.changed])
-                if event.resource is not None:
-                    progress.record(event.resource)
-                reply.awaits_late_results = (
-                    bool(progress.indeterminate) and wall_clock_ms() < command.expire_time.ToMilliseconds()
-                )
+                if event.resource is not None and event.resource.state in FINISHED:
+                    finished_nodes.add(event.resource.node)
                 if event.item:
                     reply.behind_air_gap = is_behind_air_gap(self._state, view.get_domain(event.item))
                 has_sent_initial = has_sent_initial or not event.item
-                is_done = len(progress.finished) >= target_count and not reply.awaits_late_results
-                reply.done = has_sent_initial and is_done
+                reply.done = has_sent_initial and len(finished_nodes) >= target_count
                 yield reply
                 if reply.done:
                     return
@@ -412,29 +408,6 @@ class _DeliveryView:
     def get_domain(self, item: str) -> str:
         """Returns the domain in which the command targets a node."""
         return self._targets[item].domain
-
-
-class _ClientProgress:
-    """A command's progress according to the deliveries that a watch has sent, which can be behind the current state."""
-
-    def __init__(self, state: FederationState, view: _DeliveryView) -> None:
-        self._state = state
-        self._view = view
-        #: The nodes whose deliveries are in a terminal state.
-        self.finished: set[str] = set()
-        #: The finished nodes whose outcome is unknown, but which can still report a late result.
-        self.indeterminate: set[str] = set()
-
-    def record(self, delivery: command_pb2.Delivery) -> None:
-        """Notes that the client has received `delivery`."""
-        node = delivery.node
-        is_unknown = delivery.state == command_pb2.DELIVERY_STATE_INDETERMINATE
-        if is_unknown and not is_retired(self._state, self._view.get_domain(node)):
-            self.indeterminate.add(node)
-        else:
-            self.indeterminate.discard(node)
-        if delivery.state in FINISHED:
-            self.finished.add(node)
 
 
 def _require_command(

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from itertools import islice
 
 from controller.fleet.assignment.record import find_step_in_progress, read_assignment
-from controller.fleet.commands.delivery import TERMINAL_STATES, DeliveryState, DeliveryTarget
+from controller.fleet.commands.delivery import DeliveryState, DeliveryTarget
 from controller.fleet.commands.messages import get_delivery_key, get_delivery_state
 from controller.fleet.lifecycle.stages import LifecycleStage, get_lifecycle_stage
 from controller.fleet.rollouts.domain_rollouts import domain_rollouts_in
@@ -135,10 +135,13 @@ def format_stranded_nodes(nodes: list[str]) -> str:
 def _find_unfinished_commands(state: FederationState, domain: str, now_ms: int) -> Iterator[str]:
     for subject in state.table.commands.list_unfinished(domain):
         command = COMMAND.read(state, domain, subject)
-        if command is not None and command.expire_time.ToMilliseconds() > now_ms:
-            keys = (get_delivery_key(DeliveryTarget(domain, command.command_id, node)) for node in command.nodes)
-            if any(DeliveryState(get_delivery_state(state, key)) not in TERMINAL_STATES for key in keys):
-                yield command.command_id
+        if command is None:
+            continue
+        keys = (get_delivery_key(DeliveryTarget(domain, command.command_id, node)) for node in command.nodes)
+        states = {DeliveryState(get_delivery_state(state, key)) for key in keys}
+        may_start = DeliveryState.PENDING in states and command.expire_time.ToMilliseconds() > now_ms
+        if may_start or DeliveryState.DISPATCHED in states:
+            yield command.command_id
 
 
 def _find_unfinished_rollouts(state: FederationState, source: str, ancestor: str) -> Iterator[str]:

@@ -124,17 +124,19 @@ def last_scheduled_connection(step: Step, link: connectivity_pb2.LinkState) -> t
 
 
 def observe_command(
-    step: Step, delivery: command_pb2.Delivery, observation: StepObservation | None, *, is_live: bool
+    step: Step, delivery: command_pb2.Delivery, observation: StepObservation | None, *, may_answer_late: bool
 ) -> StepObservation | None:
-    """Combines the delivery status of a job's command with the `observation` derived from the node's report."""
+    """Combines the delivery status of a job's command with the `observation` derived from the node's report.
+
+    `may_answer_late` is whether the node can still replace an INDETERMINATE state, for example because it is offline.
+    """
     # If the node was unhealthy when the command result arrived, apply that result once the node recovers.
     has_recovered = step.state == StepPhase.STUCK.value and observation is StepObservation.TARGET_RUNNING
     if StepPhase(step.state) not in (StepPhase.UPDATING, StepPhase.SILENT) and not has_recovered:
         return observation
     is_waiting = delivery.state in (command_pb2.DELIVERY_STATE_PENDING, command_pb2.DELIVERY_STATE_DISPATCHED)
     # If the node received the command and never reconnected, the command may have brought the node down.
-    is_node_lost = delivery.HasField("dispatch_time") and not delivery.late_result and not is_live
-    if is_waiting or (delivery.state == command_pb2.DELIVERY_STATE_EXPIRED and is_node_lost):
+    if is_waiting or (delivery.state == command_pb2.DELIVERY_STATE_INDETERMINATE and may_answer_late):
         return StepObservation.OVERDUE if observation is StepObservation.OVERDUE else None
     if observation is StepObservation.UNHEALTHY:
         return observation

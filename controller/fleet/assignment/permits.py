@@ -36,13 +36,7 @@ from controller.fleet.assignment.report import read_latest_report
 from controller.fleet.assignment.states import StepPhase
 from controller.fleet.assignment.tracking import comparable_specs
 from controller.fleet.commands.delivery import DeliveryTarget
-from controller.fleet.commands.messages import (
-    CommandForNodes,
-    get_answered_state,
-    get_delivery,
-    get_delivery_key,
-    get_delivery_state,
-)
+from controller.fleet.commands.messages import CommandForNodes, get_delivery, get_delivery_key, get_delivery_state
 from controller.fleet.state_view import StateView, set_time
 from controller.fleet.supply.config_files import file_drifts
 from federation.events.aspects import LINK_STATE, NODE_SPEC
@@ -181,11 +175,11 @@ def _without_postponed_changes(state_view: StateView, domain: str, node: str) ->
         deliveries = (
             get_delivery(state_view, DeliveryTarget(domain, command_id, node)) for command_id in permit.command_ids
         )
-        # A node runs its commands in order, so the hook is postponing the oldest one without an answer.
+        # A node starts its commands in order, so the hook is postponing the oldest one without an answer.
         unanswered = [
             (delivery.dispatch_time.ToMilliseconds(), delivery.command_id)
             for delivery in deliveries
-            if delivery.HasField("dispatch_time") and get_answered_state(delivery) is None
+            if delivery.state == command_pb2.DELIVERY_STATE_DISPATCHED
         ]
         _, permit.withdrawn_command_id = min(unanswered, default=(0, ""))
     return permit if permit != read_permit(state_view, domain, node) else None

@@ -19,7 +19,7 @@ from controller.fleet.assignment.states import (
     StepPhase,
 )
 from controller.fleet.commands.delivery import DeliveryTarget
-from controller.fleet.commands.messages import get_answered_state, get_delivery, iter_command_records
+from controller.fleet.commands.messages import get_delivery, iter_command_records
 from controller.fleet.connectivity.schedule import max_connection_gap_ms
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.jobs import read_job
@@ -28,6 +28,7 @@ from controller.fleet.state_view import StateView, set_time
 from controller.fleet.supply.config_files import OTHER_LABELS, file_drifts
 from federation.events.aspects import LINK_STATE
 from federation.events.clock import MAX_AHEAD_MS
+from souverix.command_reasons import WITHDRAWN
 from souverix.internal.v1.assignment_pb2 import StepComponent, StepState
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2, rollout_pb2
 
@@ -193,7 +194,7 @@ class _StepTracker:
         observation = self._observe_report(step, link, live_since_ms)
         is_live = live_since_ms is not None
         if step.command_id:
-            observation = self._observe_command(step, observation, is_live=is_live)
+            observation = self._observe_command(step, observation, live_since_ms)
         if step.state == StepPhase.SILENT.value and observation in _STARTS_SOAK and not is_live:
             # A report from before the node went silent does not prove that it has recovered.
             has_reconnected = link.last_seen_time.ToMilliseconds() > step.update_time.ToMilliseconds()
@@ -208,12 +209,8 @@ class _StepTracker:
             return False
         if not step.command_id:
             return step.state != StepPhase.STUCK.value
-        delivery = self._read_delivery(step)
-        return (
-            step.state in AWAITING_RESULT
-            and delivery.HasField("dispatch_time")
-            and get_answered_state(delivery) is None
-        )
+        unanswered_states = (command_pb2.DELIVERY_STATE_DISPATCHED, command_pb2.DELIVERY_STATE_INDETERMINATE)
+        return step.state in AWAITING_RESULT and self._read_delivery(step).state in unanswered_states
 
     def _has_started(self, step: Step) -> bool:
         """Returns whether the node's report shows that a policy step is past the point where it can be withdrawn."""
@@ -284,14 +281,7 @@ class _StepTracker:
             return False
         if step.command_id:
             delivery = self._read_delivery(step)
-            state = get_answered_state(delivery)
-            # The agent explains only the cancellation of a postponed command. It does not resume an expired command
-            # after a restart.
-            return (
-                bool(delivery.error_message)
-                if state == command_pb2.DELIVERY_STATE_CANCELLED
-                else state == command_pb2.DELIVERY_STATE_EXPIRED and step.was_postponed
-            )
+            return delivery.state == command_pb2.DELIVERY_STATE_CANCELLED and delivery.reason == WITHDRAWN
         if not step.withdrawal_reason:
             return False
         # The node must have had time to report an update that it started just before the withdrawal arrived.
@@ -344,14 +334,17 @@ class _StepTracker:
         return observation
 
     def _observe_command(
-        self, step: Step, observation: StepObservation | None, *, is_live: bool
+        self, step: Step, observation: StepObservation | None, live_since_ms: int | None
     ) -> StepObservation | None:
         """Checks the delivery of a job's command."""
         node, delivery = self._node, self._read_delivery(step)
-        if step.was_postponed and delivery.state == command_pb2.DELIVERY_STATE_EXPIRED:
-            # A drain can outlast the command's lifetime, so only the node's answer counts.
-            delivery.state = get_answered_state(delivery) or command_pb2.DELIVERY_STATE_DISPATCHED
-        observation = evidence.observe_command(step, delivery, observation, is_live=is_live)
+        is_live, may_answer_late = live_since_ms is not None, True
+        if live_since_ms is not None and delivery.state == command_pb2.DELIVERY_STATE_INDETERMINATE:
+            # A node that has just reconnected needs time to send its result, and a drain can last much longer.
+            reaction_ms = live_since_ms + evidence.REACTION_MS
+            self._deadlines_ms.append(reaction_ms)
+            may_answer_late = self._now_ms < reaction_ms or self._is_postponed(step)
+        observation = evidence.observe_command(step, delivery, observation, may_answer_late=may_answer_late)
         is_awaiting_result = step.state != StepPhase.SOAKING.value and observation in (None, StepObservation.OVERDUE)
         if is_awaiting_result and is_live and node.domain not in self._list_command_domains(step):
             result_deadline_ms = step.start_time.ToMilliseconds() + get_limits(step, node.assignments).timeout_ms

@@ -1,21 +1,26 @@
-"""Decides the next step of every command delivery: record it, send it, request cancellation, or wait.
+"""Decides the next step of every command delivery: record it, send it, ask the node to end it, or wait.
 
 Invariant: a command is never sent before its dispatch is durably recorded. The deliverer only returns effects. The
 dispatcher in `controller/nodelink` commits all `RecordDelivery` effects of a batch before it performs the others.
 
 For example, suppose that the leader records DISPATCHED and then crashes. The next leader cannot know whether the
-command was sent. It resends an at-least-once command, and marks an at-most-once command INDETERMINATE.
+command was sent. When the agent reconnects, it lists the commands that it holds. If the command is missing, the leader
+resends an at-least-once command, and cancels an at-most-once command. Either way, the agent's answer decides the state.
 
-Most inputs only enqueue the affected nodes. When a node gets its turn (see `window.py`), all of its deliveries advance,
-oldest first. A command with few targets can therefore overtake a command with many targets without changing the order
-at any node. This design is specific to Souverix.
+The deliverer is also the node's queue. It sends a command only when the command may start, and its lane has room (see
+`souverix/command_lanes.py`). Most inputs only enqueue the affected nodes. When a node gets its turn (see `window.py`),
+all of its deliveries advance, oldest first. A command with few targets can therefore overtake a command with many
+targets without changing the order at any node. This design is specific to Souverix.
 """
 
 from __future__ import annotations
 
+import enum
 import heapq
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from typing import Final
 
 from controller.fleet.commands.delivery import (
     ANSWER_TRIGGERS,
@@ -27,18 +32,32 @@ from controller.fleet.commands.delivery import (
     DeliveryTrigger,
     Semantics,
     advance,
+    record_attempt,
 )
 from controller.fleet.commands.messages import CommandForNodes
 from controller.fleet.commands.window import CommandKey, DeliveryWindow
-from souverix.v1.command_pb2 import Action
+from federation.events.clock import hlc_to_ms
+from souverix.command_lanes import LANE_LIMITS, Lane, get_lane
+from souverix.scripts import MAX_TIMEOUT_S
 
-#: Maximum number of unanswered commands per node. Lower than the agent's queue limit, so that the agent does not reject
-#: commands, but high enough to saturate a satellite link.
-MAX_IN_FLIGHT_PER_NODE = 32
+#: The longest timeout that a script can declare. It applies until the node reports the script's own timeout.
+MAX_SCRIPT_TIMEOUT_MS: Final = int(MAX_TIMEOUT_S * 1000)
+
+#: The timeouts of the read-only actions other than scripts.
+READ_TIMEOUTS_MS: Final = {Lane.PING: 0, Lane.INSPECTION: 240_000}
+
+#: The timeout of restarts, repairs and decommissioning steps. Hooks can prolong these indefinitely, so it counts only
+#: while the node is disconnected.
+DISCONNECTED_TIMEOUT_MS: Final = 600_000
+
+#: Added to every timeout, for the transit of the command and its result, or for the node to find a new leader.
+RESULT_GRACE_MS: Final = 60_000
+
+#: Reason code for a delivery whose lane has no room.
+WAITS_FOR_EARLIER: Final = "WAITS_FOR_EARLIER_COMMANDS"
 
 #: Maximum number of node turns or effects per tick. Keeps commits small, so that other writes are not delayed.
 MAX_WORK_PER_TICK = 256
-
 
 #: Minimum interval between resends to a node whose link is flapping.
 RESEND_AFTER_RELINK_MS = 2_000
@@ -48,20 +67,19 @@ RESEND_AFTER_RELINK_MS = 2_000
 PERMISSION_RECHECK_MS = 20_000
 
 #: Stale timers are purged when the timer count exceeds `MAX_TIMERS_IDLE` plus `TIMERS_PER_DELIVERY` per open delivery.
-#: A delivery has an expiry timer, a send timer, and possibly a few stale timers.
+#: A delivery has one current timer, and possibly a few stale ones.
 TIMERS_PER_DELIVERY = 4
 MAX_TIMERS_IDLE = 10_000
 
 
 @dataclass(frozen=True, slots=True)
 class RecordedDelivery:
-    """A delivery from the event log, and whether the current leadership term and incarnation wrote it.
+    """A delivery from the event log, and whether the current incarnation of this controller wrote it.
 
     `link_id` identifies the link over which the command was last sent, if known.
     """
 
     delivery: Delivery
-    by_this_leadership: bool
     by_this_incarnation: bool
     link_id: bytes | None = None
 
@@ -90,6 +108,7 @@ class LinkOpened:
     node: str
     domain: str
     link_id: bytes
+    agent_instance_id: str
     held_commands: frozenset[str] = frozenset()
 
 
@@ -107,6 +126,29 @@ class Answered:
     target: DeliveryTarget
     answer: CommandAnswer
     recorded: Delivery | None
+    reason: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ScriptStarted:
+    """Input: a node has started a script with the given timeout."""
+
+    target: DeliveryTarget
+    timeout_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class Interrupted:
+    """Input: a command was interrupted on its node, which waits for it to be resent or cancelled."""
+
+    target: DeliveryTarget
+
+
+@dataclass(frozen=True, slots=True)
+class OutcomeRecovered:
+    """Input: an outcome that was lost in a restore has come back from another controller."""
+
+    delivery: Delivery
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +158,8 @@ class ChangeAllowed:
     target: DeliveryTarget
 
 
-DelivererInput = CommandSeen | CancelSeen | LinkOpened | LinkClosed | Answered | ChangeAllowed
+NodeMessage = Answered | ScriptStarted | Interrupted
+DelivererInput = CommandSeen | CancelSeen | LinkOpened | LinkClosed | NodeMessage | OutcomeRecovered | ChangeAllowed
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,11 +177,31 @@ class SendCommand:
     link_id: bytes
     command: CommandForNodes
     attempt: int
+    may_have_started: bool
+
+
+class CancelCause(enum.IntEnum):
+    """Why a node is asked to cancel a command. Values match the protobuf enum."""
+
+    REQUESTED = 1
+    EXPIRED = 2
+    NOT_RESENT = 3
+    OTHERS_WAITING = 4
 
 
 @dataclass(frozen=True, slots=True)
 class SendCancel:
-    """Effect: ask a node to cancel a command."""
+    """Effect: ask a node to cancel a command, but only over the link identified by `link_id`."""
+
+    target: DeliveryTarget
+    link_id: bytes
+    cause: CancelCause
+    may_have_started: bool
+
+
+@dataclass(frozen=True, slots=True)
+class RequestPermit:
+    """Effect: request a permit from the node's redundancy group, and report a grant as `ChangeAllowed`."""
 
     target: DeliveryTarget
 
@@ -150,7 +213,7 @@ class AcknowledgeAnswer:
     target: DeliveryTarget
 
 
-Effect = RecordDelivery | SendCommand | SendCancel | AcknowledgeAnswer
+Effect = RecordDelivery | SendCommand | SendCancel | RequestPermit | AcknowledgeAnswer
 
 
 @dataclass(slots=True)
@@ -158,14 +221,60 @@ class _OpenDelivery:
     """A delivery that has not reached a terminal state."""
 
     command: CommandForNodes
+    lane: Lane
     delivery: Delivery
     is_recorded: bool
     cancel_requested: bool
-    #: The links over which the command and its cancellation were last sent.
+    #: The delivery does not become overdue before this time.
+    grace_until_ms: int
+    #: The link over which the node's answer is expected. While that link is open, the command occupies its lane.
     link_id: bytes | None = None
-    cancel_link_id: bytes | None = None
-    #: When to retry sending the command. Expiry has a separate timer.
-    due_ms: int = 0
+    #: The link and the cause of the last cancellation that was sent.
+    last_cancel: tuple[bytes, CancelCause] | None = None
+    #: When to try again to send the command.
+    retry_ms: int = 0
+    #: When the delivery's current timer fires.
+    timer_ms: int = 0
+
+    @property
+    def is_resendable(self) -> bool:
+        """Whether the command's semantics and its issuer allow another attempt."""
+        return self.command.semantics is Semantics.AT_LEAST_ONCE and not self.cancel_requested
+
+    @property
+    def has_open_end(self) -> bool:
+        """Whether the command can run for any length of time."""
+        return self.lane.changes_node and not self.command.action.HasField("run_script")
+
+    def get_overdue_ms(self) -> int:
+        """Returns when a DISPATCHED delivery becomes INDETERMINATE. That is never while it can still be resent."""
+        delivery = self.delivery
+        if self.has_open_end:
+            timeout_ms = DISCONNECTED_TIMEOUT_MS
+        else:
+            timeout_ms = READ_TIMEOUTS_MS.get(self.lane, delivery.timeout_ms or MAX_SCRIPT_TIMEOUT_MS)
+        end_ms = max(delivery.update_ms + timeout_ms, self.command.expire_ms if self.is_resendable else 0)
+        return max(end_ms + RESULT_GRACE_MS, self.grace_until_ms)
+
+
+@dataclass(slots=True)
+class _Turn:
+    """The facts about a connected node that its commands share during one turn."""
+
+    link: LinkOpened
+    #: The deliveries that occupy a lane.
+    in_flight: list[_OpenDelivery]
+    #: The number of commands in each lane, including an older command that is about to be sent.
+    occupancy: Counter[Lane]
+    #: Whether each kind of restriction allows a change. Commands under the same restriction must get the same verdict,
+    #: or a window that opens during the turn would let the later command go first.
+    verdicts: dict[tuple[bool, str | None, str], bool] = field(default_factory=dict)
+    has_recheck: bool = False
+
+    def has_room(self, lane: Lane) -> bool:
+        """Returns whether another command may start in a lane."""
+        lanes = (lane, Lane.CHANGE) if lane.changes_node else (lane,)
+        return all(self.occupancy[needed_lane] < LANE_LIMITS[needed_lane] for needed_lane in lanes)
 
 
 class Deliverer:
@@ -176,10 +285,12 @@ class Deliverer:
         rewound_ms: When the event log restarted after a rollback, or None if it was never rolled back. Older commands
             may have lost their dispatch records.
         random_fraction: Returns a random number in [0, 1), for jitter.
-        accepts_action: Given a domain, a node and an action, returns whether the node accepts such a command.
+        find_rejection: Returns the reason code why a command must not be sent to a node, or an empty string. It is
+            called before every attempt, and when a new command has to wait.
         is_returning: Returns whether a node is connected, but locked until its backlog is reconciled.
-        may_change: Returns whether constraints, freezes and redundancy groups allow a command to change a node.
-        find_blocking_group: Returns the name of the redundancy group that holds a command back, or an empty string.
+        may_change: Returns whether constraints and freezes allow a command to change a node.
+        awaits_permit: Returns whether a command lacks a permit from the node's redundancy group.
+        find_blocking_group: Returns the name of the redundancy group that denies that permit, or an empty string.
         has_recovered: False while a rolled-back log may still recover lost events. Until then, only a node's answer can
             finish a delivery. Create a new deliverer when this value changes.
     """
@@ -189,17 +300,19 @@ class Deliverer:
         fencing_token: int,
         rewound_ms: int | None,
         random_fraction: Callable[[], float],
-        accepts_action: Callable[[str, str, Action], bool] = lambda domain, node, action: True,
+        find_rejection: Callable[[CommandForNodes, str], str] = lambda command, node: "",
         is_returning: Callable[[str], bool] = lambda node: False,
         may_change: Callable[[CommandForNodes, str], bool] = lambda command, node: True,
+        awaits_permit: Callable[[CommandForNodes, str], bool] = lambda command, node: False,
         find_blocking_group: Callable[[CommandForNodes, str], str] = lambda command, node: "",
         *,
         has_recovered: bool = True,
     ) -> None:
         self._has_recovered = has_recovered
-        self._accepts_action = accepts_action
+        self._find_rejection = find_rejection
         self._is_returning = is_returning
         self._may_change = may_change
+        self._awaits_permit = awaits_permit
         self._find_blocking_group = find_blocking_group
         self._fencing_token = fencing_token
         self._rewound_ms = rewound_ms
@@ -207,6 +320,8 @@ class Deliverer:
         self._open_deliveries: dict[DeliveryTarget, _OpenDelivery] = {}
         self._by_node: dict[str, dict[DeliveryTarget, _OpenDelivery]] = {}
         self._by_command: dict[CommandKey, dict[str, _OpenDelivery]] = {}
+        #: The nodes with an older change that is not tracked until the log has recovered.
+        self._nodes_in_doubt: set[str] = set()
         self._links: dict[str, LinkOpened] = {}
         self._window = DeliveryWindow()
         self._finished_deliveries: dict[DeliveryTarget, Delivery] = {}
@@ -225,18 +340,16 @@ class Deliverer:
         return target in self._open_deliveries
 
     def link_ids(self) -> dict[DeliveryTarget, bytes | None]:
-        """Returns the link over which each open delivery was last sent, for use by a replacement deliverer."""
+        """Returns the link over which each open delivery's answer is expected, for use by a replacement deliverer."""
         return {target: open_delivery.link_id for target, open_delivery in self._open_deliveries.items()}
 
     def has_served(self, node: str, link_id: bytes, now_ms: int) -> bool:
-        """Returns whether the node's commands have been processed on the given link, with no resend still scheduled."""
+        """Returns whether the node's commands have been processed on the given link, with no resend about to follow."""
         link = self._links.get(node)
         if link is None or link.link_id != link_id or self._window.is_waiting(node):
             return False
         return not any(
-            open_delivery.delivery.state is DeliveryState.DISPATCHED
-            and open_delivery.link_id != link_id
-            and open_delivery.due_ms > now_ms
+            open_delivery.link_id != link_id and _is_resend_too_soon(open_delivery.delivery, now_ms)
             for open_delivery in self._by_node.get(node, {}).values()
         )
 
@@ -248,71 +361,80 @@ class Deliverer:
     def step(self, event: DelivererInput, now_ms: int) -> list[Effect]:
         """Handles an input and returns its immediate effects. The caller must call `tick` afterwards."""
         match event:
+            case Answered():
+                return list(self._on_answer(event, now_ms))
             case CommandSeen():
                 return list(self._on_command_seen(event, now_ms))
             case CancelSeen():
                 for open_delivery in self._by_command.get((event.domain, event.command_id), {}).values():
                     open_delivery.cancel_requested = True
+                    open_delivery.grace_until_ms = max(open_delivery.grace_until_ms, now_ms + RESULT_GRACE_MS)
                     self._window.enqueue(open_delivery.delivery.target)
             case LinkOpened():
                 self._on_link_opened(event)
             case LinkClosed():
-                self._links.pop(event.node, None)
+                self._on_link_closed(event.node, now_ms)
             case ChangeAllowed():
-                if event.target in self._open_deliveries:
-                    self._schedule_send(self._open_deliveries[event.target], now_ms)
-                    self._window.enqueue(event.target)
-            case Answered():
-                return list(self._on_answer(event, now_ms))
+                self._enqueue(event.target.node)
+            case ScriptStarted():
+                return list(self._on_script_started(event, now_ms))
+            case Interrupted():
+                return list(self._on_interrupted(event.target))
+            case OutcomeRecovered():
+                return list(self._on_outcome_recovered(event.delivery))
         return []
 
     def tick(self, now_ms: int) -> list[Effect]:
         """Processes as many queued nodes as the delivery window allows, and returns the resulting effects."""
         while self._timers and self._timers[0][0] <= now_ms:
-            _, target = heapq.heappop(self._timers)
-            if target in self._open_deliveries:
+            due_ms, target = heapq.heappop(self._timers)
+            open_delivery = self._open_deliveries.get(target)
+            if open_delivery is not None and open_delivery.timer_ms == due_ms:
+                open_delivery.timer_ms = 0
                 self._window.enqueue(target)
         effects: list[Effect] = []
         for processed_count, node in enumerate(self._window.dequeue_nodes(now_ms), 1):
-            effects += self._finish_expired_or_cancelled(node, now_ms)
-            effects += self._send_due(node, now_ms)
+            effects += self._take_turn(node, now_ms)
             if max(processed_count, len(effects)) >= MAX_WORK_PER_TICK:
                 break
         return effects
 
+    # Inputs.
+
     def _on_command_seen(self, command_seen: CommandSeen, now_ms: int) -> Iterator[Effect]:
         """Starts tracking the unfinished deliveries of a command."""
         command = command_seen.command
+        lane = get_lane(command.action)
         for node in command.nodes:
             target = DeliveryTarget(command.domain, command.command_id, node)
             record = command_seen.recorded.get(node)
             has_ended = target in self._finished_deliveries or (record and record.delivery.is_terminal)
             if has_ended or target in self._open_deliveries:
                 continue
-            if not self._has_recovered and self._may_have_lost_records(command, record):
+            is_unconfirmed = self._may_have_lost_records(command, record)
+            if is_unconfirmed and not self._has_recovered:
+                if lane is Lane.CHANGE:
+                    self._nodes_in_doubt.add(node)
                 continue
-            delivery = record.delivery if record else Delivery(target, update_ms=now_ms)
-            open_delivery = _OpenDelivery(command, delivery, record is not None, command_seen.cancel_requested)
-            open_delivery.link_id = record.link_id if record else None
+            open_delivery = _OpenDelivery(
+                command,
+                lane,
+                record.delivery if record else Delivery(target, update_ms=now_ms),
+                is_recorded=record is not None,
+                cancel_requested=command_seen.cancel_requested,
+                grace_until_ms=now_ms + RESULT_GRACE_MS,
+                link_id=record.link_id if record else None,
+            )
             self._track(open_delivery)
-            if self._is_unconfirmed(command, record):
+            if is_unconfirmed:
                 yield from self._transition(open_delivery, DeliveryTrigger.DISPATCH_UNCONFIRMED, now_ms)
-            else:
-                self._window.enqueue(target)
-
-    def _is_unconfirmed(self, command: CommandForNodes, record: RecordedDelivery | None) -> bool:
-        """Returns whether an at-most-once command may already have been sent in an earlier leadership term."""
-        if command.semantics is not Semantics.AT_MOST_ONCE:
-            return False
-        if record is not None and record.delivery.state is DeliveryState.DISPATCHED:
-            return not record.by_this_leadership
-        return self._may_have_lost_records(command, record)
+            self._window.enqueue(target)
 
     def _may_have_lost_records(self, command: CommandForNodes, record: RecordedDelivery | None) -> bool:
-        """Returns whether a rollback of the event log may have lost records of this delivery."""
-        if self._rewound_ms is None or command.timestamp_ms >= self._rewound_ms:
-            return False
-        return record is None or not record.by_this_incarnation
+        """Returns whether an earlier incarnation or another controller may have sent the command without a trace."""
+        if record is not None:
+            return not record.by_this_incarnation
+        return self._rewound_ms is not None and hlc_to_ms(command.hlc) < self._rewound_ms
 
     def _on_link_opened(self, link: LinkOpened) -> None:
         self._links[link.node] = link
@@ -322,6 +444,11 @@ class Deliverer:
                 open_delivery.link_id = link.link_id
         self._enqueue(link.node)
 
+    def _on_link_closed(self, node: str, now_ms: int) -> None:
+        link = self._links.pop(node, None)
+        for open_delivery in self._by_node.get(node, {}).values():
+            _extend_if_running(open_delivery, link, now_ms)
+
     def _enqueue(self, node: str) -> None:
         """Queues a node that has unfinished deliveries. Each command has its own queue, and the shortest is used."""
         if targets := self._by_node.get(node):
@@ -330,148 +457,198 @@ class Deliverer:
     def _on_answer(self, event: Answered, now_ms: int) -> Iterator[Effect]:
         """Records and acknowledges a command result from a node."""
         trigger = ANSWER_TRIGGERS.get(event.answer.state)
-        if trigger is None:
-            return
         open_delivery = self._open_deliveries.get(event.target)
-        current_delivery = (
-            open_delivery.delivery if open_delivery is not None else self._finished_deliveries.get(event.target)
-        )
-        current_delivery = current_delivery or event.recorded
-        if current_delivery is None:
+        delivery = open_delivery.delivery if open_delivery else self._finished_deliveries.get(event.target)
+        delivery = delivery or event.recorded
+        if trigger is None or delivery is None:
             return
-        updated_delivery = advance(current_delivery, trigger, now_ms, answer=event.answer)
-        if updated_delivery is not None:
-            if open_delivery is not None:
-                self._untrack(open_delivery)
-            self._finished_deliveries[event.target] = updated_delivery
-            yield RecordDelivery(updated_delivery)
+        if updated_delivery := advance(delivery, trigger, now_ms, reason=event.reason, answer=event.answer):
+            yield self._finish(updated_delivery)
         yield AcknowledgeAnswer(event.target)
         self._enqueue(event.target.node)
 
-    # Per-node processing.
-
-    def _finish_expired_or_cancelled(self, node: str, now_ms: int) -> Iterator[Effect]:
-        """Finishes the node's deliveries that have expired or were cancelled before dispatch."""
-        for open_delivery in list(self._by_node.get(node, {}).values()):
-            if now_ms >= open_delivery.command.expire_ms:
-                is_forbidden = open_delivery.delivery.reason == MUST_NOT_CHANGE
-                trigger = DeliveryTrigger.EXPIRY_FORBIDDEN if is_forbidden else DeliveryTrigger.EXPIRY
-                yield from self._transition(open_delivery, trigger, now_ms)
-            elif open_delivery.cancel_requested:
-                yield from self._transition(open_delivery, DeliveryTrigger.CANCEL, now_ms)
-
-    def _send_due(self, node: str, now_ms: int) -> Iterator[Effect]:
-        """Sends the node's due commands, oldest first, up to the in-flight limit."""
-        deliveries, node_link = list(self._by_node.get(node, {}).values()), self._links.get(node)
-        free_slots = 0
-        if node_link is not None:
-            in_flight = sum(open_delivery.link_id == node_link.link_id for open_delivery in deliveries)
-            free_slots = MAX_IN_FLIGHT_PER_NODE - in_flight
-        for open_delivery in deliveries:
-            link = node_link if node_link and node_link.domain == open_delivery.command.domain else None
-            if now_ms >= open_delivery.command.expire_ms:
-                continue
-            if open_delivery.cancel_requested:
-                yield from self._send_cancel(open_delivery, link)
-            elif link is not None and open_delivery.link_id == link.link_id:
-                continue  # Already sent over this link, which is reliable.
-            elif link is None or free_slots <= 0:
-                yield from self._record_unsent(open_delivery, link, now_ms)
-            elif self._postpone_resend(open_delivery, now_ms):
-                # This command may have been lost, and later commands must not overtake it.
-                free_slots = 0
-            else:
-                yield from self._send(open_delivery, link, now_ms)
-                free_slots -= open_delivery.link_id == link.link_id
-
-    def _send_cancel(self, open_delivery: _OpenDelivery, link: LinkOpened | None) -> Iterator[Effect]:
-        was_sent = open_delivery.delivery.state is DeliveryState.DISPATCHED
-        if was_sent and link is not None and open_delivery.cancel_link_id != link.link_id:
-            open_delivery.cancel_link_id = link.link_id
-            yield SendCancel(open_delivery.delivery.target)
-
-    def _record_unsent(self, open_delivery: _OpenDelivery, link: LinkOpened | None, now_ms: int) -> Iterator[Effect]:
-        """Records why a new command cannot be sent yet, so that the issuer can see the reason."""
-        if open_delivery.is_recorded:
+    def _on_script_started(self, event: ScriptStarted, now_ms: int) -> Iterator[Effect]:
+        """Records a script's timeout, once per attempt, so that a node cannot prolong a command."""
+        open_delivery = self._open_deliveries.get(event.target)
+        if open_delivery is None or open_delivery.delivery.timeout_ms:
             return
-        if self._is_blocked(open_delivery):
-            yield from self._transition(open_delivery, DeliveryTrigger.NODE_ISOLATED, now_ms)
-        elif link is not None:
-            yield from self._set_wait_reason(open_delivery, "WAITS_FOR_EARLIER_COMMANDS")
-        elif self._is_returning(open_delivery.delivery.target.node):
-            yield from self._set_wait_reason(open_delivery, "NODE_RETURNING")
-        else:
-            yield from self._set_wait_reason(open_delivery, "NODE_NOT_LINKED")
+        if delivery := advance(open_delivery.delivery, DeliveryTrigger.NODE_STARTED, now_ms):
+            timeout_ms = min(max(event.timeout_ms, 1), MAX_SCRIPT_TIMEOUT_MS)
+            yield self._record(open_delivery, replace(delivery, timeout_ms=timeout_ms))
+            self._set_timer(open_delivery, now_ms)
 
-    def _postpone_resend(self, open_delivery: _OpenDelivery, now_ms: int) -> bool:
-        """Postpones a resend if the command was sent very recently. Returns whether the resend was postponed."""
-        sent_ms = open_delivery.delivery.update_ms
-        is_too_soon = (
-            open_delivery.delivery.state is DeliveryState.DISPATCHED
-            and open_delivery.command.semantics is Semantics.AT_LEAST_ONCE
-            and abs(now_ms - sent_ms) < RESEND_AFTER_RELINK_MS
-        )
-        if is_too_soon:
-            self._schedule_send(open_delivery, sent_ms + RESEND_AFTER_RELINK_MS)
-        return is_too_soon
+    def _on_interrupted(self, target: DeliveryTarget) -> Iterator[Effect]:
+        if open_delivery := self._open_deliveries.get(target):
+            open_delivery.link_id = None
+            self._window.enqueue(target)
+        elif self._has_recovered and (link := self._links.get(target.node)):
+            yield SendCancel(target, link.link_id, CancelCause.NOT_RESENT, may_have_started=True)
+
+    def _on_outcome_recovered(self, delivery: Delivery) -> Iterator[Effect]:
+        """Adopts an outcome from before a restore, unless the command has been sent again since."""
+        open_delivery = self._open_deliveries.get(delivery.target)
+        if open_delivery is not None and not open_delivery.delivery.fencing_token:
+            yield self._finish(delivery)
+            self._enqueue(delivery.target.node)
+
+    # A node's turn.
+
+    def _take_turn(self, node: str, now_ms: int) -> Iterator[Effect]:
+        """Advances all deliveries of a node, oldest first."""
+        link = self._links.get(node)
+        for open_delivery in list(self._by_node.get(node, {}).values()):
+            yield from self._end_if_due(open_delivery, link, now_ms)
+        deliveries = sorted(self._by_node.get(node, {}).values(), key=_get_order)
+        reachable = []
+        for open_delivery in deliveries:
+            if link is not None and link.domain == open_delivery.command.domain:
+                reachable.append(open_delivery)
+                yield from self._cancel_if_due(open_delivery, link, now_ms)
+            elif not (open_delivery.is_recorded or open_delivery.cancel_requested):
+                yield from self._record_unreachable(open_delivery, now_ms)
+        if link is not None:
+            in_flight = [open_delivery for open_delivery in reachable if open_delivery.link_id == link.link_id]
+            turn = _Turn(link, in_flight, Counter(open_delivery.lane for open_delivery in in_flight))
+            turn.occupancy[Lane.CHANGE] += node in self._nodes_in_doubt
+            for open_delivery in reachable:
+                if open_delivery.link_id != link.link_id:
+                    yield from self._send_if_allowed(open_delivery, turn, now_ms)
+        for open_delivery in self._by_node.get(node, {}).values():
+            self._set_timer(open_delivery, now_ms)
+
+    def _end_if_due(self, open_delivery: _OpenDelivery, link: LinkOpened | None, now_ms: int) -> Iterator[Effect]:
+        """Ends a delivery that is overdue, or that has expired or was cancelled without having been sent."""
+        delivery = open_delivery.delivery
+        if delivery.state is DeliveryState.DISPATCHED:
+            _extend_if_running(open_delivery, link, now_ms)
+            if now_ms >= open_delivery.get_overdue_ms():
+                yield from self._transition(open_delivery, DeliveryTrigger.OVERDUE, now_ms)
+        elif now_ms >= open_delivery.command.expire_ms:
+            is_forbidden = delivery.reason == MUST_NOT_CHANGE
+            trigger = DeliveryTrigger.EXPIRY_FORBIDDEN if is_forbidden else DeliveryTrigger.EXPIRY
+            yield from self._transition(open_delivery, trigger, now_ms)
+        elif open_delivery.cancel_requested:
+            yield from self._transition(open_delivery, DeliveryTrigger.CANCEL, now_ms)
+
+    def _record_unreachable(self, open_delivery: _OpenDelivery, now_ms: int) -> Iterator[Effect]:
+        """Records why a new command cannot be sent yet, so that the issuer can see the reason."""
+        node = open_delivery.delivery.target.node
+        if reason := self._find_rejection(open_delivery.command, node):
+            yield from self._transition(open_delivery, DeliveryTrigger.REJECT, now_ms, reason)
+        else:
+            yield from self._wait(open_delivery, "NODE_RETURNING" if self._is_returning(node) else "NODE_NOT_LINKED")
+
+    def _cancel_if_due(self, open_delivery: _OpenDelivery, link: LinkOpened, now_ms: int) -> Iterator[Effect]:
+        """Asks the node to end a dispatched command that was cancelled, or that it lacks and will not get again."""
+        if open_delivery.delivery.state is not DeliveryState.DISPATCHED:
+            return
+        if open_delivery.cancel_requested:
+            yield from self._send_cancel(open_delivery, link, CancelCause.REQUESTED)
+        elif open_delivery.link_id == link.link_id:
+            return
+        elif now_ms >= open_delivery.command.expire_ms:
+            yield from self._send_cancel(open_delivery, link, CancelCause.EXPIRED)
+        elif not open_delivery.is_resendable or self._find_rejection(open_delivery.command, link.node):
+            yield from self._send_cancel(open_delivery, link, CancelCause.NOT_RESENT)
+
+    def _send_cancel(self, open_delivery: _OpenDelivery, link: LinkOpened, cause: CancelCause) -> Iterator[Effect]:
+        if open_delivery.link_id != link.link_id or open_delivery.last_cancel != (link.link_id, cause):
+            open_delivery.link_id, open_delivery.last_cancel = link.link_id, (link.link_id, cause)
+            may_have_started = open_delivery.delivery.may_have_started_elsewhere(link.agent_instance_id)
+            yield SendCancel(open_delivery.delivery.target, link.link_id, cause, may_have_started)
+
+    def _send_if_allowed(self, open_delivery: _OpenDelivery, turn: _Turn, now_ms: int) -> Iterator[Effect]:
+        """Sends a command that may start now. Otherwise, rejects it or records what it waits for."""
+        command, delivery, lane = open_delivery.command, open_delivery.delivery, open_delivery.lane
+        node = turn.link.node
+        if now_ms >= command.expire_ms or open_delivery.cancel_requested:
+            return  # The delivery ends when the log has recovered.
+        if delivery.state is DeliveryState.PENDING and (reason := self._find_rejection(command, node)):
+            yield from self._transition(open_delivery, DeliveryTrigger.REJECT, now_ms, reason)
+        elif not command.is_supported:
+            yield from self._wait(open_delivery, "CONTROLLER_TOO_OLD")
+        elif lane.changes_node and not self._meets_restrictions(command, turn):
+            self._recheck_later(open_delivery, turn, now_ms)
+            yield from self._wait(open_delivery, MUST_NOT_CHANGE)
+        elif not turn.has_room(lane):
+            yield from self._wait(open_delivery, WAITS_FOR_EARLIER)
+            if lane.changes_node:
+                yield from self._announce_waiting_change(turn)
+        elif _is_resend_too_soon(delivery, now_ms):
+            open_delivery.retry_ms = delivery.update_ms + RESEND_AFTER_RELINK_MS
+            turn.occupancy[Lane.CHANGE if lane.changes_node else lane] += 1
+        elif lane.changes_node and self._awaits_permit(command, node):
+            group = self._find_blocking_group(command, node)
+            # Unless the group denies it, the permit is about to be granted, and later changes must not overtake.
+            turn.occupancy[Lane.CHANGE] += not group
+            self._recheck_later(open_delivery, turn, now_ms)
+            yield from self._wait(open_delivery, MUST_NOT_CHANGE, group)
+            yield RequestPermit(delivery.target)
+        else:
+            turn.occupancy[lane] += 1
+            turn.in_flight.append(open_delivery)
+            yield from self._send(open_delivery, turn.link, now_ms)
+
+    def _meets_restrictions(self, command: CommandForNodes, turn: _Turn) -> bool:
+        restriction = (command.obeys_constraints, command.override_domain, command.job)
+        if restriction not in turn.verdicts:
+            turn.verdicts[restriction] = self._may_change(command, turn.link.node)
+        return turn.verdicts[restriction]
+
+    def _recheck_later(self, open_delivery: _OpenDelivery, turn: _Turn, now_ms: int) -> None:
+        """Schedules another turn for the node. The jitter spreads the rechecks of a command's targets."""
+        if not turn.has_recheck and open_delivery.retry_ms <= now_ms:
+            open_delivery.retry_ms = now_ms + int(PERMISSION_RECHECK_MS * (0.5 + self._random()))
+        turn.has_recheck = True
+
+    def _announce_waiting_change(self, turn: _Turn) -> Iterator[Effect]:
+        """Tells the node that a job's restart blocks other work. Until then, a hook may postpone it indefinitely."""
+        for running in turn.in_flight:
+            if running.command.job and running.has_open_end and not running.cancel_requested:
+                yield from self._send_cancel(running, turn.link, CancelCause.OTHERS_WAITING)
 
     def _send(self, open_delivery: _OpenDelivery, link: LinkOpened, now_ms: int) -> Iterator[Effect]:
-        """Sends a command, unless its semantics, the node's state or a policy forbid it."""
-        command, target = open_delivery.command, open_delivery.delivery.target
-        is_first_attempt = open_delivery.delivery.state is DeliveryState.PENDING
-        may_resend = command.semantics is Semantics.AT_LEAST_ONCE
-        if (open_delivery.due_ms > now_ms) if is_first_attempt else not may_resend:
-            return
-        if is_first_attempt and self._is_blocked(open_delivery):
-            yield from self._transition(open_delivery, DeliveryTrigger.NODE_ISOLATED, now_ms)
-        elif not command.is_supported:
-            yield from self._set_wait_reason(open_delivery, "CONTROLLER_TOO_OLD")
-        elif is_first_attempt and command.needs_permission and not self._may_change(command, target.node):
-            # Add jitter so that the command's targets are not all rechecked at the same time.
-            self._schedule_send(open_delivery, now_ms + int(PERMISSION_RECHECK_MS * (0.5 + self._random())))
-            group = self._find_blocking_group(command, target.node)
-            yield from self._set_wait_reason(open_delivery, MUST_NOT_CHANGE, group)
-        else:
-            trigger = DeliveryTrigger.DISPATCH if is_first_attempt else DeliveryTrigger.RESEND
-            yield from self._transition(open_delivery, trigger, now_ms)
-            open_delivery.link_id = link.link_id
-            self._window.acquire(target, now_ms)
-            yield SendCommand(target, link.link_id, command, open_delivery.delivery.attempts)
-
-    def _is_blocked(self, open_delivery: _OpenDelivery) -> bool:
-        """Returns whether the node's lifecycle state forbids new commands of this kind."""
-        target = open_delivery.delivery.target
-        return not self._accepts_action(target.domain, target.node, open_delivery.command.action)
+        may_have_started = open_delivery.delivery.may_have_started_elsewhere(link.agent_instance_id)
+        delivery = record_attempt(open_delivery.delivery, now_ms, self._fencing_token, link.agent_instance_id)
+        open_delivery.link_id = link.link_id
+        self._window.acquire(delivery.target, now_ms)
+        yield self._record(open_delivery, delivery)
+        yield SendCommand(delivery.target, link.link_id, open_delivery.command, delivery.attempts, may_have_started)
 
     # Bookkeeping.
 
-    def _set_wait_reason(self, open_delivery: _OpenDelivery, reason: str, blocking_group: str = "") -> Iterator[Effect]:
-        delivery = replace(open_delivery.delivery, reason=reason, blocking_group=blocking_group)
-        if delivery != open_delivery.delivery:
-            open_delivery.delivery = delivery
-            open_delivery.is_recorded = True
-            yield RecordDelivery(open_delivery.delivery)
+    def _wait(self, open_delivery: _OpenDelivery, reason: str, blocking_group: str = "") -> Iterator[Effect]:
+        """Records what a delivery is waiting for, if that has changed."""
+        delivery = open_delivery.delivery
+        if (reason, blocking_group) != (delivery.reason, delivery.blocking_group):
+            yield self._record(open_delivery, replace(delivery, reason=reason, blocking_group=blocking_group))
 
-    def _transition(self, open_delivery: _OpenDelivery, trigger: DeliveryTrigger, now_ms: int) -> Iterator[Effect]:
-        updated_delivery = advance(open_delivery.delivery, trigger, now_ms, fencing_token=self._fencing_token)
-        if updated_delivery is None or (updated_delivery.is_terminal and not self._has_recovered):
-            return
-        open_delivery.delivery = updated_delivery
-        open_delivery.is_recorded = True
-        if updated_delivery.is_terminal:
-            self._untrack(open_delivery)
-            self._finished_deliveries[updated_delivery.target] = updated_delivery
-        yield RecordDelivery(updated_delivery)
+    def _transition(
+        self, open_delivery: _OpenDelivery, trigger: DeliveryTrigger, now_ms: int, reason: str = ""
+    ) -> Iterator[Effect]:
+        delivery = advance(open_delivery.delivery, trigger, now_ms, reason=reason)
+        if delivery is not None and not delivery.is_terminal:
+            yield self._record(open_delivery, delivery)
+        elif delivery is not None and self._has_recovered:
+            yield self._finish(delivery)
+
+    def _record(self, open_delivery: _OpenDelivery, delivery: Delivery) -> RecordDelivery:
+        open_delivery.delivery, open_delivery.is_recorded = delivery, True
+        return RecordDelivery(delivery)
+
+    def _finish(self, delivery: Delivery) -> RecordDelivery:
+        if delivery.target in self._open_deliveries:
+            self._untrack(delivery.target)
+        self._finished_deliveries[delivery.target] = delivery
+        return RecordDelivery(delivery)
 
     def _track(self, open_delivery: _OpenDelivery) -> None:
         target = open_delivery.delivery.target
         self._open_deliveries[target] = open_delivery
         self._by_node.setdefault(target.node, {})[target] = open_delivery
         self._by_command.setdefault((target.domain, target.command_id), {})[target.node] = open_delivery
-        self._set_timer(open_delivery.command.expire_ms, target)
 
-    def _untrack(self, open_delivery: _OpenDelivery) -> None:
-        target = open_delivery.delivery.target
+    def _untrack(self, target: DeliveryTarget) -> None:
         command = (target.domain, target.command_id)
         self._window.release(target)
         del self._open_deliveries[target]
@@ -482,21 +659,33 @@ class Deliverer:
         if not self._by_command[command]:
             del self._by_command[command]
 
-    def _schedule_send(self, open_delivery: _OpenDelivery, due_ms: int) -> None:
-        if open_delivery.due_ms != due_ms:
-            open_delivery.due_ms = due_ms
-            self._set_timer(due_ms, open_delivery.delivery.target)
-
-    def _set_timer(self, due_ms: int, target: DeliveryTarget) -> None:
-        """Sets a timer, first purging stale timers if too many have accumulated."""
+    def _set_timer(self, open_delivery: _OpenDelivery, now_ms: int) -> None:
+        """Ensures that the node gets a turn at the delivery's next deadline. Purges stale timers if there are many."""
+        deadlines_ms = [open_delivery.retry_ms, open_delivery.command.expire_ms]
+        if open_delivery.delivery.state is DeliveryState.DISPATCHED:
+            deadlines_ms.append(open_delivery.get_overdue_ms())
+        due_ms = min((deadline_ms for deadline_ms in deadlines_ms if deadline_ms > now_ms), default=None)
+        if due_ms is None or 0 < open_delivery.timer_ms <= due_ms:
+            return
         if len(self._timers) > MAX_TIMERS_IDLE + TIMERS_PER_DELIVERY * len(self._open_deliveries):
             self._timers = [
-                (time_ms, open_delivery.delivery.target)
-                for open_delivery in self._open_deliveries.values()
-                for time_ms in {
-                    open_delivery.command.expire_ms,
-                    open_delivery.due_ms or open_delivery.command.expire_ms,
-                }
+                (other.timer_ms, target) for target, other in self._open_deliveries.items() if other.timer_ms
             ]
             heapq.heapify(self._timers)
-        heapq.heappush(self._timers, (due_ms, target))
+        open_delivery.timer_ms = due_ms
+        heapq.heappush(self._timers, (due_ms, open_delivery.delivery.target))
+
+
+def _get_order(open_delivery: _OpenDelivery) -> tuple[int, str]:
+    """Returns the key that sorts a node's commands by age. It is part of the record, so all leaders agree on it."""
+    return open_delivery.command.hlc, open_delivery.command.command_id
+
+
+def _is_resend_too_soon(delivery: Delivery, now_ms: int) -> bool:
+    return delivery.state is DeliveryState.DISPATCHED and abs(now_ms - delivery.update_ms) < RESEND_AFTER_RELINK_MS
+
+
+def _extend_if_running(open_delivery: _OpenDelivery, link: LinkOpened | None, now_ms: int) -> None:
+    """Restarts the timeout of a command with an open end, if the agent on `link` is running it."""
+    if link is not None and open_delivery.link_id == link.link_id and open_delivery.has_open_end:
+        open_delivery.grace_until_ms = now_ms + DISCONNECTED_TIMEOUT_MS + RESULT_GRACE_MS

@@ -1,17 +1,19 @@
 """The state machine for delivering a command to one node.
 
-At-most-once delivery follows from two rules: no transition leads from DISPATCHED back to PENDING, and RESEND is only
-triggered for at-least-once commands.
+Invariant: EXPIRED and REJECTED mean that the command never ran and never will. The controller therefore sets them only
+from PENDING. Once a command may have been sent, only the node's answer can end it with a known outcome. No transition
+leads from DISPATCHED back to PENDING.
 """
 
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from google.protobuf.struct_pb2 import Struct
 
+from souverix.command_reasons import RUNNING
 from souverix.state_machine import Transition, Transitions
 from souverix.v1.script_pb2 import ScriptResult
 
@@ -43,30 +45,36 @@ class DeliveryTrigger(enum.Enum):
     """The events that change the state of a delivery."""
 
     DISPATCH = "the node is reachable"
-    RESEND = "an unanswered at-least-once command may have been lost"
+    RESEND = "an at-least-once command was lost or interrupted"
+    DISPATCH_UNCONFIRMED = "records of a dispatch may have been lost"
+    NODE_STARTED = "the node reported that a script has started"
     NODE_SUCCEEDED = "the node reported success"
     NODE_FAILED = "the node reported failure"
     NODE_EXPIRED = "the node reported that the command had expired"
     NODE_CANCELLED = "the node cancelled the command"
     NODE_REJECTED = "the node rejected the command"
+    NODE_UNSURE = "the node cannot tell whether the command has run"
     EXPIRY = "the command expired"
     EXPIRY_FORBIDDEN = "the command expired while changes to the node were blocked"
     CANCEL = "cancellation was requested"
-    NODE_ISOLATED = "the node is isolated and the command is not read-only"
-    DISPATCH_UNCONFIRMED = "an at-most-once command may have been dispatched before a failover or an event log rollback"
+    REJECT = "the command is no longer allowed"
+    OVERDUE = "the command's timeout has passed without a result"
 
 
-#: States in which the command is no longer sent. An answer that arrives in a terminal state is marked as late, and only
-#: changes the state if it is INDETERMINATE.
+#: States in which the command is no longer sent.
 TERMINAL_STATES: Final = frozenset(DeliveryState) - {DeliveryState.PENDING, DeliveryState.DISPATCHED}
 
-#: The trigger for each state that a node can report.
+#: The terminal states that never change.
+OUTCOMES: Final = TERMINAL_STATES - {DeliveryState.INDETERMINATE}
+
+#: The trigger for each state that a node can report as its result.
 ANSWER_TRIGGERS: Final[dict[DeliveryState, DeliveryTrigger]] = {
     DeliveryState.SUCCEEDED: DeliveryTrigger.NODE_SUCCEEDED,
     DeliveryState.FAILED: DeliveryTrigger.NODE_FAILED,
     DeliveryState.EXPIRED: DeliveryTrigger.NODE_EXPIRED,
     DeliveryState.CANCELLED: DeliveryTrigger.NODE_CANCELLED,
     DeliveryState.REJECTED: DeliveryTrigger.NODE_REJECTED,
+    DeliveryState.INDETERMINATE: DeliveryTrigger.NODE_UNSURE,
 }
 
 #: The transition table. A trigger that has no entry for the current state is ignored.
@@ -85,26 +93,25 @@ TRANSITIONS: Final[Transitions[DeliveryState, DeliveryTrigger]] = {
     (DeliveryState.PENDING, DeliveryTrigger.CANCEL): Transition(
         DeliveryState.CANCELLED, "the command was never sent to the node", reason="CANCELLED_BEFORE_DISPATCH"
     ),
-    (DeliveryState.PENDING, DeliveryTrigger.NODE_ISOLATED): Transition(
-        DeliveryState.REJECTED,
-        "nodes that are quarantined or out of service must not be changed",
-        reason="NODE_ISOLATED",
+    (DeliveryState.PENDING, DeliveryTrigger.REJECT): Transition(
+        DeliveryState.REJECTED, "a check before the dispatch failed, for example because the node is quarantined"
     ),
-    (DeliveryState.PENDING, DeliveryTrigger.DISPATCH_UNCONFIRMED): Transition(
-        DeliveryState.INDETERMINATE,
-        "the command predates an event log rollback, which may have lost its dispatch record",
-        reason="LOG_REWOUND",
-    ),
+    **{
+        (waiting, DeliveryTrigger.DISPATCH_UNCONFIRMED): Transition(
+            DeliveryState.DISPATCHED,
+            "the command predates a restore or a change of controller, so it may have been sent without a record",
+            reason="LOG_REWOUND",
+        )
+        for waiting in (DeliveryState.PENDING, DeliveryState.DISPATCHED)
+    },
     (DeliveryState.DISPATCHED, DeliveryTrigger.RESEND): Transition(
         DeliveryState.DISPATCHED, "resending is safe because the node's ledger drops duplicates", reason="RESENT"
     ),
-    (DeliveryState.DISPATCHED, DeliveryTrigger.EXPIRY): Transition(
-        DeliveryState.EXPIRED, "the node did not answer before the command expired", reason="NO_ANSWER"
+    (DeliveryState.DISPATCHED, DeliveryTrigger.NODE_STARTED): Transition(
+        DeliveryState.DISPATCHED, "only the node knows a script's timeout", reason=RUNNING
     ),
-    (DeliveryState.DISPATCHED, DeliveryTrigger.DISPATCH_UNCONFIRMED): Transition(
-        DeliveryState.INDETERMINATE,
-        "the previous leader may have sent the command, and it must not be sent twice",
-        reason="LEADER_CHANGED",
+    (DeliveryState.DISPATCHED, DeliveryTrigger.OVERDUE): Transition(
+        DeliveryState.INDETERMINATE, "the command may have run, and must not block later commands", reason="NO_ANSWER"
     ),
     **{
         (waiting, answer): Transition(state, "the result reported by the node is authoritative")
@@ -112,13 +119,9 @@ TRANSITIONS: Final[Transitions[DeliveryState, DeliveryTrigger]] = {
         for state, answer in ANSWER_TRIGGERS.items()
     },
     **{
-        (ended, answer): Transition(ended, "the late result is recorded, but the final state does not change")
-        for ended in sorted(TERMINAL_STATES - {DeliveryState.INDETERMINATE})
-        for answer in ANSWER_TRIGGERS.values()
-    },
-    **{
         (DeliveryState.INDETERMINATE, answer): Transition(state, "a late result resolves the unknown outcome")
         for state, answer in ANSWER_TRIGGERS.items()
+        if state in OUTCOMES
     },
 }
 
@@ -152,53 +155,67 @@ class Delivery:
     dispatch_ms: int | None = None
     update_ms: int = 0
     answer: CommandAnswer | None = None
-    #: True if the answer arrived after the delivery had reached a terminal state.
-    late: bool = False
-    #: The fencing token of the leader that last sent the command, or 0 if it was never sent.
+    #: The fencing token of the leader that last sent the command, or 0 if none is known to have done so.
     fencing_token: int = 0
     #: The redundancy group that holds the command back, or did so until it expired. Empty if there is none.
     blocking_group: str = ""
+    #: The timeout of a script whose start the node has reported, counted from `update_ms`. 0 if there is none.
+    timeout_ms: int = 0
+    #: The agent process to which every attempt was sent. Empty if there is no such process.
+    agent_instance_id: str = ""
 
     @property
     def is_terminal(self) -> bool:
         """Whether the delivery has reached a terminal state."""
         return self.state in TERMINAL_STATES
 
+    def may_have_started_elsewhere(self, agent_instance_id: str) -> bool:
+        """Returns whether the command may have reached an agent process other than the given one."""
+        is_known_recipient = bool(agent_instance_id) and agent_instance_id == self.agent_instance_id
+        return self.state is not DeliveryState.PENDING and not is_known_recipient
+
 
 def advance(
-    delivery: Delivery,
-    trigger: DeliveryTrigger,
-    now_ms: int,
-    *,
-    fencing_token: int = 0,
-    answer: CommandAnswer | None = None,
+    delivery: Delivery, trigger: DeliveryTrigger, now_ms: int, *, reason: str = "", answer: CommandAnswer | None = None
 ) -> Delivery | None:
     """Applies a trigger and returns the updated delivery, or None if the trigger has no effect.
 
     Args:
         delivery: The current delivery, which is not modified.
-        trigger: The event to apply.
-        fencing_token: The leader's fencing token, for DISPATCH and RESEND.
-        answer: The node's result, if the trigger reports one. Only the first answer is recorded.
+        trigger: The event to apply. For DISPATCH and RESEND, use `record_attempt`.
+        now_ms: The time of the event.
+        reason: The reason code, if the transition has none of its own.
+        answer: The node's result, if the trigger reports one.
     """
     transition = TRANSITIONS.get((delivery.state, trigger))
     if transition is None:
         return None
-    if answer is not None and delivery.answer is not None:
-        return None
-    if answer is not None and transition.to is delivery.state:
-        reason = f"{delivery.reason}_THEN_{answer.state.name}".lstrip("_")
-        return replace(delivery, reason=reason, answer=answer, late=True)
-    is_sent = transition.to is DeliveryState.DISPATCHED
+    is_unconfirmed = trigger is DeliveryTrigger.DISPATCH_UNCONFIRMED
+    return Delivery(
+        delivery.target,
+        transition.to,
+        transition.reason or reason,
+        delivery.attempts,
+        delivery.dispatch_ms,
+        now_ms,
+        answer,
+        fencing_token=0 if is_unconfirmed else delivery.fencing_token,
+        blocking_group=delivery.blocking_group if transition.reason == MUST_NOT_CHANGE else "",
+        agent_instance_id=delivery.agent_instance_id if trigger is DeliveryTrigger.NODE_STARTED else "",
+    )
+
+
+def record_attempt(delivery: Delivery, now_ms: int, fencing_token: int, agent_instance_id: str) -> Delivery:
+    """Returns an unfinished delivery after a leader has sent it to an agent process, for the first time or again."""
+    trigger = DeliveryTrigger.DISPATCH if delivery.state is DeliveryState.PENDING else DeliveryTrigger.RESEND
+    transition = TRANSITIONS[delivery.state, trigger]
     return Delivery(
         delivery.target,
         transition.to,
         transition.reason,
-        attempts=delivery.attempts + is_sent,
-        dispatch_ms=now_ms if is_sent and delivery.dispatch_ms is None else delivery.dispatch_ms,
-        update_ms=now_ms,
-        answer=answer,
-        late=delivery.is_terminal,
-        fencing_token=fencing_token if is_sent else delivery.fencing_token,
-        blocking_group=delivery.blocking_group if transition.reason == MUST_NOT_CHANGE else "",
+        delivery.attempts + 1,
+        now_ms if delivery.dispatch_ms is None else delivery.dispatch_ms,
+        now_ms,
+        fencing_token=fencing_token,
+        agent_instance_id="" if delivery.may_have_started_elsewhere(agent_instance_id) else agent_instance_id,
     )

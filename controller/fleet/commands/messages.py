@@ -6,10 +6,9 @@ import hashlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import cast
 
 from controller.fleet.commands.delivery import (
-    ANSWER_TRIGGERS,
+    OUTCOMES,
     TERMINAL_STATES,
     CommandAnswer,
     Delivery,
@@ -27,6 +26,7 @@ from federation.events.identifiers import Key
 from federation.events.invalid_values import remove_invalid
 from federation.events.merge import compute_etag
 from souverix.agent.v1 import nodelink_pb2
+from souverix.command_lanes import Lane, get_lane
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import command_pb2
 
@@ -50,8 +50,8 @@ class CommandForNodes:
     semantics: Semantics
     nodes: tuple[str, ...]
     expire_ms: int
-    #: Timestamp of the event, in milliseconds since the epoch.
-    timestamp_ms: int
+    #: The event's timestamp, from the issuing controller's hybrid logical clock.
+    hlc: int
     #: The trace context of the command; empty if there is none.
     traceparent: str = ""
     #: For an emergency command, the topmost domain whose freezes it overrides. None for other commands.
@@ -72,13 +72,15 @@ class CommandForNodes:
     def obeys_constraints(self) -> bool:
         """Whether maintenance windows and other constraints apply to the command, in addition to freezes."""
         # A repair is delivered like an edit, so overriding the constraints of its command would achieve nothing.
-        return self.action.HasField("apply_desired_state")
+        if self.action.HasField("apply_desired_state"):
+            return True
+        # A job checks the constraints before it issues a command.
+        return get_lane(self.action) is Lane.CHANGE and self.override_domain is None and not self.job
 
 
 def changes_node(action: command_pb2.Action) -> bool:
     """Returns whether an action may modify the node. Any action that is not known to be read-only may do so."""
-    is_read_only = action.WhichOneof("action") in ("ping", "refresh_inventory", "collect_logs")
-    return not (is_read_only or action.run_script.read_only)
+    return get_lane(action).changes_node
 
 
 def get_command_subject(command_id: str) -> str:
@@ -91,7 +93,7 @@ def get_delivery_key(target: DeliveryTarget) -> Key[command_pb2.Delivery]:
     return Key(target.domain, f"commands/{target.command_id}/{target.node}", DELIVERY)
 
 
-def command_from_record(domain: str, record: records_pb2.CommandRecord, timestamp_ms: int) -> CommandForNodes:
+def command_from_record(domain: str, record: records_pb2.CommandRecord, hlc: int) -> CommandForNodes:
     """Converts a domain's command record to the form that the deliverer uses."""
     semantics = (
         Semantics.AT_MOST_ONCE
@@ -105,7 +107,7 @@ def command_from_record(domain: str, record: records_pb2.CommandRecord, timestam
         semantics,
         tuple(record.nodes),
         record.expire_time.ToMilliseconds(),
-        timestamp_ms,
+        hlc,
         record.traceparent,
         record.override_domain if record.override_constraints else None,
         record.job,
@@ -122,10 +124,12 @@ def delivery_to_message(delivery: Delivery) -> command_pb2.Delivery:
         state=wire_name(delivery.state),
         reason=delivery.reason,
         attempts=delivery.attempts,
-        late_result=delivery.late,
         fencing_token=delivery.fencing_token,
         blocking_group=delivery.blocking_group,
+        agent_instance_id=delivery.agent_instance_id,
     )
+    if delivery.timeout_ms:
+        message.timeout.FromMilliseconds(delivery.timeout_ms)
     set_time(message.update_time, delivery.update_ms)
     if delivery.dispatch_ms is not None:
         set_time(message.dispatch_time, delivery.dispatch_ms)
@@ -145,7 +149,7 @@ def delivery_from_message(domain: str, message: command_pb2.Delivery) -> Deliver
     except ValueError:
         return None
     answer = None
-    if message.late_result or (not message.reason and state in TERMINAL_STATES):
+    if state in TERMINAL_STATES:
         output = message.output if message.HasField("output") else None
         script_result = message.script_result if message.HasField("script_result") else None
         answer = CommandAnswer(state, output, message.error_message, script_result)
@@ -157,9 +161,10 @@ def delivery_from_message(domain: str, message: command_pb2.Delivery) -> Deliver
         optional_ms(message, "dispatch_time"),
         message.update_time.ToMilliseconds(),
         answer,
-        message.late_result,
         message.fencing_token,
         message.blocking_group,
+        message.timeout.ToMilliseconds(),
+        message.agent_instance_id,
     )
 
 
@@ -190,9 +195,8 @@ UNCONFIRMED_REASON = "NOT_CONFIRMED_BY_DELIVERING_CONTROLLER"
 #: The protobuf enum values of the terminal states.
 FINISHED = frozenset(int(state) for state in TERMINAL_STATES)
 
-_OUTCOMES = frozenset(map(int, ANSWER_TRIGGERS))
+_OUTCOMES = frozenset(map(int, OUTCOMES))
 _KNOWN_STATES = frozenset(map(int, DeliveryState))
-_STATES_BY_NAME = {state.name: cast("command_pb2.DeliveryState", state.value) for state in DeliveryState}
 
 
 def iter_command_records(
@@ -221,14 +225,20 @@ def list_targets(state_view: StateView, command_id: str, also_in: Iterable[str] 
 def get_delivery_record(state_view: StateView, key: Key[command_pb2.Delivery]) -> Write[command_pb2.Delivery] | None:
     """Returns the effective record of a delivery, or None if there is no record.
 
-    A controller that was restored from a backup may record INDETERMINATE before it recovers the real result from its
+    A controller that was restored from a backup may record its doubt before it recovers the real result from its
     parent. The real result takes precedence, even though it is the older of the two concurrent writes.
     """
     winner = state_view.winner(key)
-    if winner is None or winner.event().delivery.state != command_pb2.DELIVERY_STATE_INDETERMINATE:
+    if winner is None or not _is_in_doubt(winner.event().delivery):
         return winner
     results = (write for write in state_view.siblings(key) if write.event().delivery.state in _OUTCOMES)
     return max(results, key=lambda write: write.hlc, default=winner)
+
+
+def _is_in_doubt(delivery: command_pb2.Delivery) -> bool:
+    """Returns whether a record says only that the command may have run."""
+    is_unconfirmed = delivery.state == command_pb2.DELIVERY_STATE_DISPATCHED and not delivery.fencing_token
+    return is_unconfirmed or delivery.state == command_pb2.DELIVERY_STATE_INDETERMINATE
 
 
 def get_delivery(state_view: StateView, target: DeliveryTarget) -> command_pb2.Delivery:
@@ -252,13 +262,6 @@ def get_delivery(state_view: StateView, target: DeliveryTarget) -> command_pb2.D
     if delivery.HasField("script_result"):
         withhold_output(delivery.script_result)
     return delivery
-
-
-def get_answered_state(delivery: command_pb2.Delivery) -> command_pb2.DeliveryState | None:
-    """Returns the state that the node itself reported for a delivery, even if late, or None if it has not answered."""
-    if delivery.late_result and "THEN_" in delivery.reason:
-        return _STATES_BY_NAME.get(delivery.reason.rpartition("THEN_")[2])
-    return delivery.state if delivery.state in _OUTCOMES and not delivery.reason else None
 
 
 def get_delivery_state(state_view: StateView, key: Key[command_pb2.Delivery]) -> command_pb2.DeliveryState:

@@ -8,7 +8,7 @@ from souverix.formats.data_directory import DirectoryFormat, UnsupportedFormat
 from souverix.node.errors import StateDirUnusable
 
 STATE_FORMAT = DirectoryFormat(
-    version=4, data_files=("agent.db", "relay.db"), start_over="enroll this machine again with `souverix-node join`"
+    version=5, data_files=("agent.db", "relay.db"), start_over="enroll this machine again with `souverix-node join`"
 )
 """New tables and nullable columns must not bump the version, so that the old agent can start
 after a failed update.

@@ -105,16 +105,16 @@ CREATE TABLE report_chunk (
 CREATE INDEX report_chunk_by_entry ON report_chunk (entry);
 
 CREATE TABLE command (
-    entry        INTEGER PRIMARY KEY AUTOINCREMENT,
-    node         TEXT NOT NULL,
-    command_id   TEXT NOT NULL,
-    state        TEXT NOT NULL,
-    at_most_once INTEGER NOT NULL,
-    action       BLOB,
-    receive_us   INTEGER NOT NULL,
-    expire_us    INTEGER NOT NULL,
-    result       BLOB,
-    acknowledged INTEGER NOT NULL DEFAULT 0,
+    entry         INTEGER PRIMARY KEY AUTOINCREMENT,
+    node          TEXT NOT NULL,
+    command_id    TEXT NOT NULL,
+    state         TEXT NOT NULL,
+    component     TEXT NOT NULL,
+    is_repeatable INTEGER NOT NULL,
+    receive_us    INTEGER NOT NULL,
+    expire_us     INTEGER NOT NULL,
+    result        BLOB,
+    acknowledged  INTEGER NOT NULL DEFAULT 0,
     UNIQUE (node, command_id)
 );
 CREATE INDEX command_by_state ON command (node, state, acknowledged);

@@ -1,6 +1,6 @@
 """The actions that a controller can request from a node, with their validation and output.
 
-Every action is idempotent, because an interrupted command may run again. `ledger` and `commands` handle delivery.
+An interrupted command may run again. `ledger` and `commands` handle delivery.
 """
 
 from __future__ import annotations
@@ -36,13 +36,24 @@ class Workers:
 
 
 @dataclass(frozen=True, slots=True)
+class Invocation:
+    """One run of an action."""
+
+    action: action_pb2.ResolvedAction
+    #: When the command was first received, in microseconds since the Unix epoch. A repeated run has the same value.
+    receive_us: int
+    #: Maximum size of a script's result.
+    max_result_bytes: int
+    #: Set when a user cancels the command.
+    cancelled: asyncio.Event
+
+
+@dataclass(frozen=True, slots=True)
 class ActionHandler:
     """Implements one action type. `check` raises CommandRejected for invalid input, and `run` raises AgentError."""
 
-    run: Callable[[Workers, action_pb2.ResolvedAction, int], Coroutine[None, None, Output | script_pb2.ScriptResult]]
+    run: Callable[[Workers, Invocation], Coroutine[None, None, Output | script_pb2.ScriptResult]]
     check: Callable[[action_pb2.ResolvedAction], None] = lambda action: None
-    #: Whether the action can take hours or days. If so, it does not block other commands.
-    is_long: bool = False
 
 
 def get_handler(action: action_pb2.ResolvedAction) -> ActionHandler:
@@ -59,17 +70,17 @@ def _check_ping(action: action_pb2.ResolvedAction) -> None:
         raise CommandRejected(f"the ping payload must not exceed {MAX_PING_BYTES} bytes")
 
 
-async def _ping(workers: Workers, action: action_pb2.ResolvedAction, receive_us: int) -> Output:
+async def _ping(workers: Workers, invocation: Invocation) -> Output:
     reporter = workers.applier.reporter
     return {
         "node": reporter.identity.node,
-        "payload": action.ping.payload,
-        "receive_time": timestamp(receive_us).ToJsonString(),
+        "payload": invocation.action.ping.payload,
+        "receive_time": timestamp(invocation.receive_us).ToJsonString(),
         "answer_time": timestamp(reporter.clock.wall_us()).ToJsonString(),
     }
 
 
-async def _refresh_inventory(workers: Workers, action: action_pb2.ResolvedAction, receive_us: int) -> Output:
+async def _refresh_inventory(workers: Workers, invocation: Invocation) -> Output:
     reporter = workers.applier.reporter
     observation = await reporter.report_inventory(force=True)
     reporter.report_actual_state(force=True)
@@ -95,28 +106,28 @@ def _check_complete_step(action: action_pb2.ResolvedAction) -> None:
         raise CommandRejected("a node cannot be wiped by a command")
 
 
-async def _complete_step(workers: Workers, action: action_pb2.ResolvedAction, receive_us: int) -> Output:
-    return await workers.decommission_hooks.complete(action.complete_step.step)
+async def _complete_step(workers: Workers, invocation: Invocation) -> Output:
+    return await workers.decommission_hooks.complete(invocation.action.complete_step.step)
 
 
-async def _restart(workers: Workers, action: action_pb2.ResolvedAction, receive_us: int) -> Output:
-    component = action.restart.component
+async def _restart(workers: Workers, invocation: Invocation) -> Output:
+    component = invocation.action.restart.component
     if component:
-        await workers.applier.restart(component, str(receive_us))
+        await workers.applier.restart(component, str(invocation.receive_us))
     else:
         workers.restart()
     return {"restarted": component or "the agent"}
 
 
-async def _collect_logs(workers: Workers, action: action_pb2.ResolvedAction, receive_us: int) -> Output:
+async def _collect_logs(workers: Workers, invocation: Invocation) -> Output:
     collected_logs = await asyncio.to_thread(workers.logs.collect)
     await workers.applier.reporter.report_inventory()
     reference = collected_logs.reference
     return {"value": reference.name, "digest": reference.digest, "size_bytes": reference.size_bytes}
 
 
-async def _run_script(workers: Workers, action: action_pb2.ResolvedAction, receive_us: int) -> script_pb2.ScriptResult:
-    return await workers.scripts.run(action.run_script, 0, asyncio.Event())
+async def _run_script(workers: Workers, invocation: Invocation) -> script_pb2.ScriptResult:
+    return await workers.scripts.run(invocation.action.run_script, invocation.max_result_bytes, invocation.cancelled)
 
 
 def _check_repair(action: action_pb2.ResolvedAction) -> None:
@@ -124,15 +135,15 @@ def _check_repair(action: action_pb2.ResolvedAction) -> None:
         raise CommandRejected("this node has no desired state: no component is assigned to it")
 
 
-async def _repair(workers: Workers, action: action_pb2.ResolvedAction, receive_us: int) -> Output:
-    return await workers.applier.repair(action.apply_desired_state.components, str(receive_us))
+async def _repair(workers: Workers, invocation: Invocation) -> Output:
+    return await workers.applier.repair(invocation.action.apply_desired_state.components, str(invocation.receive_us))
 
 
 HANDLERS = {
     "ping": ActionHandler(_ping, _check_ping),
     "refresh_inventory": ActionHandler(_refresh_inventory),
-    "apply_desired_state": ActionHandler(_repair, _check_repair, is_long=True),
-    "complete_step": ActionHandler(_complete_step, _check_complete_step, is_long=True),
+    "apply_desired_state": ActionHandler(_repair, _check_repair),
+    "complete_step": ActionHandler(_complete_step, _check_complete_step),
     "restart": ActionHandler(_restart),
     "collect_logs": ActionHandler(_collect_logs),
     "run_script": ActionHandler(_run_script),

@@ -24,6 +24,7 @@ from souverix.node.logs import EventLog
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, PAYLOADS_DIRECTORY, ComponentSettings
 from souverix.node.updates.records import (
     HEARTBEAT_FILE,
+    RESTART_PREFIX,
     ComponentRecord,
     Target,
     Update,
@@ -309,6 +310,13 @@ class Components:
             if target.command and (is_unseen or _is_staging(record, target)):
                 self.set_target(name, target.persistent or Target())
                 self._withdrawal_reasons[name] = reason
+
+    def has_begun_restart(self, name: str, command: str) -> bool:
+        """Returns whether the restart that a command requested has got past its hooks, and may have had an effect."""
+        return name in self.names and any(
+            update.target.command == f"{RESTART_PREFIX}{command}" and update.state is not UpdateState.STAGING
+            for update in self._read_raw_record(name).updates
+        )
 
     def is_updating(self) -> bool:
         """Returns whether the updater service is changing a component, or has a new target to process."""

@@ -28,7 +28,7 @@ from souverix.node.work.decommissioning import DecommissionHooks
 from souverix.node.work.payloads import fetch
 from souverix.node.work.reporter import Reporter
 from souverix.payloads.download import download
-from souverix.v1 import node_pb2
+from souverix.v1 import command_pb2, node_pb2
 from tests.unit.node.agent_fixtures import NODE, ManualClock, open_database
 from tools.lab.waiting import until
 
@@ -39,7 +39,8 @@ class CommandHarness:
     def __init__(self, path: Path) -> None:
         store = open_database(path)
         identity = AgentIdentity(store, NODE)
-        clock = ManualClock().clock()
+        self.time = ManualClock()
+        clock = self.time.clock()
         configuration = ConfigurationStore(path / "config", store, NODE)
         components = Components(path, {})
         self.backlog = Backlog(store, identity)
@@ -68,7 +69,17 @@ class CommandHarness:
         programs = DecommissionHooks(DecommissioningSettings(), path, NODE)
         self.restarts = 0
         workers = Workers(applier, programs, scripts, logs, self.restart)
-        self.commands = Commands(self.ledger, workers, self.finished.append)
+        self.commands = Commands(self.ledger, workers, self._on_result)
+
+    def _on_result(self, command_id: str) -> None:
+        result = self.commands.get_result(command_id)
+        if result is not None and result.state != command_pb2.DELIVERY_STATE_DISPATCHED:
+            self.finished.append(command_id)
+
+    def restart_agent(self) -> None:
+        """Replaces the command handler, as a restart of the agent does."""
+        self.commands = Commands(self.ledger, self.commands.workers, self._on_result)
+        self.commands.recover()
 
     def restart(self) -> None:
         self.restarts += 1
@@ -93,7 +104,7 @@ class CommandHarness:
         async with self.working():
             self.commands.receive(frame)
             await until(lambda: frame.command_id in self.finished)
-        result = self.ledger.result(frame.command_id)
+        result = self.commands.get_result(frame.command_id)
         assert result is not None
         return result
 

@@ -14,7 +14,7 @@ from souverix.agent.v1 import action_pb2, nodelink_pb2
 from souverix.fleetsim.host import SyntheticHost
 from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.identity import AgentIdentity
-from souverix.node.storage.ledger import INTERRUPTED, EntryState, Ledger
+from souverix.node.storage.ledger import EntryState, Ledger, LedgerEntry
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.storage.statedir import Database, StateDir
 from souverix.v1 import command_pb2, node_pb2
@@ -123,21 +123,20 @@ async def test_results_are_sent_again_until_acknowledged(tmp_path: Path) -> None
     assert [result.command_id for result in controller.results] == ["c1", "c1", "c2"]
 
 
-async def test_command_interrupted_by_a_restart_fails_or_runs_again(tmp_path: Path) -> None:
+async def test_command_interrupted_by_a_restart_fails_or_waits_to_be_resent(tmp_path: Path) -> None:
     state = StateDir.open(tmp_path)
-    ledger = Ledger(state.database, NODE)
-    for command_id, at_most_once in (("once", True), ("again", False)):
-        ledger.record(ping(command_id, at_most_once=at_most_once), 1, in_a_minute_us())
-        assert ledger.mark_running(command_id)
-    ledger.record(ping("waiting", at_most_once=True), 1, in_a_minute_us())
+    for command_id, is_repeatable in (("once", False), ("again", True)):
+        Ledger(state.database, NODE).add(LedgerEntry(command_id, EntryState.RUNNING, "", is_repeatable, 1, 2))
     state.close()
     async with serve_controller(ScriptedController()) as controller, running_agent(tmp_path, controller.address):
+        await until(lambda: len(controller.results) == 2)
+        await controller.send(NODE, command=ping("again"))
         await until(lambda: len(controller.results) == 3)
-    results = {result.command_id: result for result in controller.results}
-    assert results["once"].state == command_pb2.DELIVERY_STATE_FAILED
-    assert results["once"].error_message == INTERRUPTED
-    assert results["again"].state == SUCCEEDED
-    assert results["waiting"].state == SUCCEEDED
+    assert [(result.command_id, result.state, result.reason) for result in controller.results] == [
+        ("once", command_pb2.DELIVERY_STATE_FAILED, "INTERRUPTED"),
+        ("again", command_pb2.DELIVERY_STATE_DISPATCHED, "INTERRUPTED"),
+        ("again", SUCCEEDED, ""),
+    ]
 
 
 async def test_expired_command_is_not_started(tmp_path: Path) -> None:
@@ -194,7 +193,7 @@ async def test_stale_fence_closes_the_stream_is_counted_and_runs_no_command(tmp_
             await until(lambda: len(controller.hellos) >= 3)
     state = StateDir.open(tmp_path)
     rejection = state.database.query_int("SELECT frames_refused FROM node")
-    known = Ledger(state.database, NODE).has_command("stale")
+    known = Ledger(state.database, NODE).find("stale")
     state.close()
     assert rejection >= 2
     assert not known
@@ -270,19 +269,6 @@ def last_state(kept: Database) -> node_pb2.ActualState:
         if report.HasField("actual_state"):
             last = report.actual_state
     return last
-
-
-async def test_queued_command_can_be_cancelled(tmp_path: Path) -> None:
-    state = StateDir.open(tmp_path)
-    ledger = Ledger(state.database, NODE)
-    ledger.record(ping("c"), 1, in_a_minute_us())
-    cancelled = nodelink_pb2.CommandResult(command_id="c", state=command_pb2.DELIVERY_STATE_CANCELLED)
-    assert ledger.finish(EntryState.PENDING, cancelled)
-    assert ledger.next_pending() is None
-    state.close()
-    async with serve_controller(ScriptedController()) as controller, running_agent(tmp_path, controller.address):
-        await until(lambda: controller.results)
-    assert controller.results == [cancelled]
 
 
 async def test_failure_to_apply_desired_state_is_reported(tmp_path: Path) -> None:

@@ -12,7 +12,6 @@ import pytest
 from souverix.agent.v1 import action_pb2, nodelink_pb2
 from souverix.diagnosis.logs import MAX_LOG_BYTES
 from souverix.node.errors import CommandRejected, DiskUnwritable, StateUnavailable
-from souverix.node.storage.ledger import MAX_UNFINISHED_COMMANDS
 from souverix.node.work import commands as commands_module
 from souverix.node.work.actions import MAX_PING_BYTES
 from souverix.node.work.collected_logs import CollectedLogs
@@ -58,39 +57,10 @@ async def test_node_reports_when_no_policy_applies(harness: CommandHarness) -> N
     assert "this node has no desired state" in result.error_message
 
 
-def test_cancel_affects_only_queued_commands(harness: CommandHarness) -> None:
-    for name in ("waits", "runs"):
-        harness.commands.receive(command_frame(name))
-    harness.ledger.mark_running("runs")
-    for name in ("waits", "runs", "unknown"):
-        harness.commands.cancel(name)
-    assert harness.finished == ["waits"]
-    result = harness.ledger.result("waits")
-    assert result is not None
-    assert result.state == command_pb2.DELIVERY_STATE_CANCELLED
-    assert harness.ledger.result("runs") is None
-
-
-def test_duplicate_of_a_queued_command_is_ignored(harness: CommandHarness) -> None:
-    harness.commands.receive(command_frame("c"))
-    harness.commands.receive(command_frame("c"))
-    assert harness.ledger.count_unfinished() == 1
-    assert harness.finished == []
-
-
-def test_too_many_concurrent_commands_are_rejected(harness: CommandHarness) -> None:
-    for number in range(MAX_UNFINISHED_COMMANDS + 1):
-        harness.commands.receive(command_frame(f"c{number}"))
-    assert harness.finished == [f"c{MAX_UNFINISHED_COMMANDS}"]
-    result = harness.ledger.result(f"c{MAX_UNFINISHED_COMMANDS}")
-    assert result is not None
-    assert result.state == REJECTED
-
-
 def test_command_without_a_valid_id_is_skipped(harness: CommandHarness) -> None:
     harness.commands.receive(command_frame(""))
     harness.commands.receive(command_frame("x" * (commands_module.MAX_COMMAND_ID_BYTES + 1)))
-    assert harness.ledger.count_unfinished() == 0
+    assert not harness.commands.is_working
 
 
 async def test_slow_step_does_not_block_other_commands(
@@ -166,30 +136,23 @@ async def test_only_known_components_can_be_restarted(harness: CommandHarness) -
     assert result.error_message == "this node has no component 'modem' (available: none)"
 
 
-@pytest.mark.parametrize(
-    "fault", [("record", {"side_effect": DiskUnwritable("full")}), ("has_capacity", {"return_value": False})]
-)
-async def test_commands_that_cannot_be_recorded_are_kept_in_order_with_their_cancels(
-    harness: CommandHarness, clock: Clock, fault: tuple[str, dict[str, Any]]
-) -> None:
+async def test_commands_and_cancellations_wait_for_a_failing_disk(harness: CommandHarness, clock: Clock) -> None:
     async with harness.working():
-        with patch.object(harness.ledger, fault[0], **fault[1]):
+        with patch.object(harness.ledger, "add", side_effect=DiskUnwritable("full")):
             for command_id in ("first", "cancelled", "first", "last"):
                 harness.commands.receive(command_frame(command_id))
-            harness.commands.cancel("cancelled")
-            await clock.advance(seconds=10)
+            await clock.advance(seconds=5)
+            harness.commands.cancel(nodelink_pb2.CancelFrame(command_id="cancelled"))
+            await clock.advance(seconds=5)
             assert harness.finished == []
         await until(lambda: len(harness.finished) == 3)
-    assert harness.finished == ["cancelled", "first", "last"]
-    result = harness.ledger.result("cancelled")
-    assert result is not None
-    assert result.state == command_pb2.DELIVERY_STATE_CANCELLED
+    results = [harness.commands.get_result(command_id) for command_id in ("first", "cancelled", "last")]
+    succeeded, cancelled = command_pb2.DELIVERY_STATE_SUCCEEDED, command_pb2.DELIVERY_STATE_CANCELLED
+    assert [result and result.state for result in results] == [succeeded, cancelled, succeeded]
 
 
-def test_too_many_unrecorded_commands_close_the_stream(harness: CommandHarness) -> None:
-    with patch.object(harness.ledger, "record", side_effect=DiskUnwritable("full")):
-        harness.commands.receive(command_frame("expired", left_us=0))
-        for number in range(MAX_UNFINISHED_COMMANDS):
-            harness.commands.receive(command_frame(str(number)))
-        with pytest.raises(StateUnavailable, match=r"waiting to be written to disk .*: full"):
-            harness.commands.receive(command_frame("one more"))
+def test_too_many_unfinished_commands_close_the_stream(harness: CommandHarness) -> None:
+    for number in range(commands_module.MAX_ACTIVE_COMMANDS):
+        harness.commands.receive(command_frame(str(number)))
+    with pytest.raises(StateUnavailable, match="too many unfinished commands"):
+        harness.commands.receive(command_frame("one more"))

@@ -4,12 +4,15 @@ from pathlib import Path
 
 import pytest
 
+from souverix.agent.v1.nodelink_pb2 import CommandResult
 from souverix.node.clock import US_PER_S
-from souverix.node.storage.ledger import PURGE_SKEW_S, EntryState, Ledger, build_result
+from souverix.node.errors import DiskUnwritable
+from souverix.node.storage.ledger import PURGE_SKEW_S, EntryState, Ledger, LedgerEntry
 from souverix.v1 import command_pb2
-from tests.unit.node.agent_fixtures import LATER_US, NODE, NOW_US, command_frame, open_database
+from tests.unit.node.agent_fixtures import LATER_US, NODE, NOW_US, open_database
 
-SUCCEEDED = command_pb2.DELIVERY_STATE_SUCCEEDED
+SUCCEEDED = CommandResult(state=command_pb2.DELIVERY_STATE_SUCCEEDED)
+FAILED = CommandResult(state=command_pb2.DELIVERY_STATE_FAILED)
 PURGED_FROM_US = LATER_US + PURGE_SKEW_S * US_PER_S + 1
 
 
@@ -18,49 +21,44 @@ def ledger(tmp_path: Path) -> Ledger:
     return Ledger(open_database(tmp_path), NODE)
 
 
-def record(ledger: Ledger, *command_ids: str) -> None:
+def record(ledger: Ledger, *command_ids: str, now_us: int = NOW_US) -> None:
     for command_id in command_ids:
-        ledger.record(command_frame(command_id), NOW_US, LATER_US)
+        ledger.add(LedgerEntry(command_id, EntryState.RUNNING, "", True, now_us, LATER_US))
+
+
+def get_entry(ledger: Ledger, command_id: str = "c") -> LedgerEntry:
+    entry = ledger.find(command_id)
+    assert entry is not None
+    return entry
 
 
 def finish(ledger: Ledger, command_id: str) -> None:
-    assert ledger.mark_running(command_id)
-    assert ledger.finish(EntryState.RUNNING, build_result(command_id, SUCCEEDED, NOW_US))
+    ledger.finish(get_entry(ledger, command_id), SUCCEEDED)
 
 
-def test_commands_are_queued_in_arrival_order(ledger: Ledger) -> None:
-    record(ledger, "b", "a")
-    first = ledger.next_pending()
-    assert first is not None
-    assert (first.command_id, first.action, first.expire_us) == ("b", command_frame("b").action, LATER_US)
-    finish(ledger, "b")
-    second = ledger.next_pending()
-    assert second is not None
-    assert second.command_id == "a"
-    assert ledger.count_unfinished() == 1
-
-
-def test_command_is_started_only_once(ledger: Ledger) -> None:
+def test_a_command_is_repeated_only_once(ledger: Ledger) -> None:
     record(ledger, "c")
-    assert ledger.mark_running("c")
-    assert not ledger.mark_running("c")
-    assert [entry.command_id for entry in ledger.list_running()] == ["c"]
+    ledger.interrupt(get_entry(ledger), FAILED)
+    assert (get_entry(ledger).state, ledger.unacknowledged()) == (EntryState.INTERRUPTED, [])
+    ledger.repeat(get_entry(ledger))
+    assert (get_entry(ledger).state, get_entry(ledger).result) == (EntryState.RUNNING, None)
+    ledger.interrupt(get_entry(ledger), FAILED)
+    assert (get_entry(ledger).state, get_entry(ledger).result) == (EntryState.FINISHED, FAILED)
 
 
 def test_a_result_is_recorded_once_only(ledger: Ledger) -> None:
     record(ledger, "c")
-    finish(ledger, "c")
-    other = build_result("c", command_pb2.DELIVERY_STATE_FAILED, NOW_US, "too late")
-    assert not ledger.finish(EntryState.RUNNING, other)
-    assert not ledger.finish(EntryState.PENDING, other)
-    assert ledger.result("c") == build_result("c", SUCCEEDED, NOW_US)
+    running = get_entry(ledger)
+    ledger.finish(running, SUCCEEDED)
+    ledger.finish(running, FAILED)
+    assert get_entry(ledger).result == SUCCEEDED
 
 
 def test_invalid_state_transition_is_an_error(ledger: Ledger) -> None:
     record(ledger, "c")
     finish(ledger, "c")
     with pytest.raises(ValueError, match="no transition from FINISHED"):
-        ledger.finish(EntryState.FINISHED, build_result("c", SUCCEEDED, NOW_US))
+        ledger.repeat(get_entry(ledger))
 
 
 def test_results_wait_until_they_are_acknowledged(ledger: Ledger) -> None:
@@ -72,7 +70,7 @@ def test_results_wait_until_they_are_acknowledged(ledger: Ledger) -> None:
     ledger.acknowledge("c")
     finish(ledger, "c")
     assert ledger.unacknowledged() == ["b", "c"]
-    assert ledger.has_command("a")
+    assert ledger.find("a")
 
 
 def test_acknowledged_entries_are_removed_after_expiry_plus_skew(ledger: Ledger) -> None:
@@ -82,14 +80,14 @@ def test_acknowledged_entries_are_removed_after_expiry_plus_skew(ledger: Ledger)
     ledger.acknowledge("confirmed")
     assert ledger.purge(PURGED_FROM_US - 2) == 0
     assert ledger.purge(PURGED_FROM_US) == 1
-    assert [ledger.has_command(name) for name in ("confirmed", "unconfirmed", "waiting")] == [False, True, True]
+    assert [bool(ledger.find(name)) for name in ("confirmed", "unconfirmed", "waiting")] == [False, True, True]
 
 
 def test_full_ledger_evicts_only_expired_entries(tmp_path: Path) -> None:
     ledger = Ledger(open_database(tmp_path), NODE, max_entries=2)
     record(ledger, "a", "b")
     finish(ledger, "a")
-    assert not ledger.has_capacity(NOW_US)
-    assert ledger.has_capacity(PURGED_FROM_US)
-    assert not ledger.has_command("a")
-    assert ledger.has_command("b")
+    with pytest.raises(DiskUnwritable, match="ledger is full"):
+        record(ledger, "c")
+    record(ledger, "c", now_us=PURGED_FROM_US)
+    assert [bool(ledger.find(name)) for name in "abc"] == [False, True, True]

@@ -70,7 +70,6 @@ DELIVERY_COLUMNS: Columns = {
     "ATTEMPTS": "attempts",
     "AGE": "update_time",
     Abridged("RESULT"): summarize_delivery,
-    "FLAGS": lambda delivery: "late result" if delivery.late_result else "",
 }
 
 #: The states that --failed-in selects.

@@ -28,11 +28,10 @@ from tools.lab.waiting import until
 
 PENDING = command_pb2.DELIVERY_STATE_PENDING
 DISPATCHED = command_pb2.DELIVERY_STATE_DISPATCHED
-INDETERMINATE = command_pb2.DELIVERY_STATE_INDETERMINATE
 AT_MOST_ONCE = command_pb2.DELIVERY_SEMANTICS_AT_MOST_ONCE
 
 
-async def test_an_unconfirmed_at_most_once_command_is_indeterminate_under_the_next_leader(
+async def test_the_next_leader_resends_only_at_least_once_commands_and_asks_about_the_others(
     directory: ControllerDirectory,
 ) -> None:
     async with directory.serve() as first:
@@ -44,16 +43,15 @@ async def test_an_unconfirmed_at_most_once_command_is_indeterminate_under_the_ne
         for _ in range(2):
             await agent.receive("command")
     async with directory.serve() as second:
-        delivery = await wait_for_delivery(second, once.name, INDETERMINATE)
-        assert (delivery.reason, delivery.attempts) == ("LEADER_CHANGED", 1)
         agent = ScriptedAgent(second)
         await agent.handshake()
+        cancel = (await agent.receive("cancel")).cancel
+        assert (cancel.command_id, cancel.cause) == (once.id, nodelink_pb2.CANCEL_CAUSE_NOT_RESENT)
         frame = await agent.receive("command")
         assert (frame.command.command_id, frame.command.attempt) == (more.id, 2)
+        assert (await list_deliveries(second, once.name))[0].state == DISPATCHED
         await agent.send(result=success_result(once.id, pong="after all"))
-        await agent.receive("result_ack")
-        delivery = (await list_deliveries(second, once.name))[0]
-        assert (delivery.state, delivery.late_result) == (command_pb2.DELIVERY_STATE_SUCCEEDED, True)
+        delivery = await wait_for_delivery(second, once.name, command_pb2.DELIVERY_STATE_SUCCEEDED)
         assert (delivery.reason, delivery.attempts) == ("", 1)
 
 

@@ -60,14 +60,16 @@ async def set_root(controller: Controller, **fields: Any) -> None:
     await controller.submit(lambda p: p.write(ROOT, f"domains/{ROOT}", DOMAIN_SPEC, spec, principal="user:alice"))
 
 
-async def test_restart_does_not_wait_for_a_maintenance_window(controller: Controller) -> None:
+async def test_only_an_emergency_restart_overtakes_commands_that_wait_for_a_window(controller: Controller) -> None:
     await set_root(controller, constraints={"maintenance_window": "never"})
     agent = ScriptedAgent(controller)
     await agent.handshake()
     apply = await issue_command(controller, "n1", action=command_pb2.Action(apply_desired_state={}))
     restart = await issue_command(controller, "n1", action=command_pb2.Action(restart={}))
-    assert (await agent.receive("command")).command.command_id == restart.id
-    assert controller.body(ROOT, f"commands/{apply.id}/n1", DELIVERY).state == PENDING
+    urgent = await issue_command(controller, "n1", action=restart.action, override_constraints="outage")
+    assert (await agent.receive("command")).command.command_id == urgent.id
+    for command in (apply, restart):
+        assert controller.body(ROOT, f"commands/{command.id}/n1", DELIVERY).state == PENDING
 
 
 async def test_decommissioning_step_continues_when_the_freeze_ends(

@@ -290,7 +290,7 @@ async def test_new_controller_of_a_domain_takes_over_its_commands(controller: Co
     assert (delivery.state, delivery.reason) == (PENDING, UNCONFIRMED_REASON)
 
 
-async def test_an_expired_command_is_not_sent_and_a_late_result_is_kept(controller: Controller) -> None:
+async def test_an_expired_command_is_not_sent_but_a_sent_one_waits_for_its_result(controller: Controller) -> None:
     waiting = await issue_command(controller, "n1", ttl=duration(0.05))
     assert (await wait_for_delivery(controller, waiting.name, EXPIRED)).reason == "NOT_SENT"
     agent = ScriptedAgent(controller)
@@ -298,11 +298,12 @@ async def test_an_expired_command_is_not_sent_and_a_late_result_is_kept(controll
     sent = await issue_command(controller, "n1", ttl=duration(0.2))
     frame = await agent.receive("command")
     assert frame.command.command_id == sent.id
-    assert (await wait_for_delivery(controller, sent.name, EXPIRED)).reason == "NO_ANSWER"
+    await controller.clock.advance(seconds=2)
+    assert (await list_deliveries(controller, sent.name))[0].state == DISPATCHED
     await agent.send(result=success_result(sent.id, pong="late"))
     await agent.receive("result_ack")
     delivery = (await list_deliveries(controller, sent.name))[0]
-    assert (delivery.state, delivery.late_result) == (EXPIRED, True)
+    assert delivery.state == command_pb2.DELIVERY_STATE_SUCCEEDED
     assert delivery.output["pong"] == "late"
 
 

@@ -133,7 +133,7 @@ async def test_a_node_that_does_not_return_from_a_restart_keeps_its_slot(control
     lost = command_pb2.Delivery(
         command_id=command,
         node=node,
-        state=command_pb2.DELIVERY_STATE_EXPIRED,
+        state=command_pb2.DELIVERY_STATE_INDETERMINATE,
         reason="NO_ANSWER",
         dispatch_time=timestamp(1),
     )

@@ -17,6 +17,7 @@ from controller.fleet.commands.delivery import (
     DeliveryTarget,
     DeliveryTrigger,
     advance,
+    record_attempt,
 )
 from controller.fleet.commands.messages import delivery_from_message, delivery_to_message
 from souverix.v1 import command_pb2
@@ -32,13 +33,14 @@ EXPECTED: dict[tuple[DeliveryState, DeliveryTrigger], DeliveryState | None] = {
     (S.PENDING, T.EXPIRY): S.EXPIRED,
     (S.PENDING, T.EXPIRY_FORBIDDEN): S.EXPIRED,
     (S.PENDING, T.CANCEL): S.CANCELLED,
-    (S.PENDING, T.NODE_ISOLATED): S.REJECTED,
-    (S.PENDING, T.DISPATCH_UNCONFIRMED): S.INDETERMINATE,
+    (S.PENDING, T.REJECT): S.REJECTED,
+    (S.PENDING, T.DISPATCH_UNCONFIRMED): S.DISPATCHED,
     (S.DISPATCHED, T.RESEND): S.DISPATCHED,
-    (S.DISPATCHED, T.EXPIRY): S.EXPIRED,
-    (S.DISPATCHED, T.DISPATCH_UNCONFIRMED): S.INDETERMINATE,
-    **{(w, t): s for w in (*WAITING, S.INDETERMINATE) for s, t in ANSWER_TRIGGERS.items()},
-    **{(e, t): e for e in TERMINAL_STATES - {S.INDETERMINATE} for t in ANSWER_TRIGGERS.values()},
+    (S.DISPATCHED, T.NODE_STARTED): S.DISPATCHED,
+    (S.DISPATCHED, T.DISPATCH_UNCONFIRMED): S.DISPATCHED,
+    (S.DISPATCHED, T.OVERDUE): S.INDETERMINATE,
+    **{(w, t): s for w in WAITING for s, t in ANSWER_TRIGGERS.items()},
+    **{(S.INDETERMINATE, t): s for s, t in ANSWER_TRIGGERS.items() if s is not S.INDETERMINATE},
 }
 
 
@@ -49,7 +51,7 @@ def answer_for(trigger: DeliveryTrigger) -> CommandAnswer | None:
 def test_transitions_match_the_api_specification() -> None:
     for state, trigger in itertools.product(S, T):
         before = Delivery(TARGET, state)
-        after = advance(before, trigger, NOW_MS, fencing_token=7, answer=answer_for(trigger))
+        after = advance(before, trigger, NOW_MS, answer=answer_for(trigger))
         led_to = after.state if after else None
         assert led_to == EXPECTED.get((state, trigger)), (state, trigger)
 
@@ -60,33 +62,30 @@ def test_every_transition_has_a_reason() -> None:
 
 
 def test_a_known_outcome_never_changes() -> None:
-    assert all(
-        transition.to is state
-        for (state, _), transition in TRANSITIONS.items()
-        if state in TERMINAL_STATES - {S.INDETERMINATE}
-    )
+    assert {state for state, _ in TRANSITIONS} & TERMINAL_STATES == {S.INDETERMINATE}
+
+
+def test_only_the_node_decides_the_outcome_of_a_command_that_may_have_been_sent() -> None:
+    for (state, trigger), transition in TRANSITIONS.items():
+        if state is not S.PENDING and trigger not in ANSWER_TRIGGERS.values():
+            assert transition.to in (S.DISPATCHED, S.INDETERMINATE)
 
 
 def test_dispatch_counts_attempts_and_keeps_the_first_time() -> None:
-    first = advance(Delivery(TARGET), T.DISPATCH, NOW_MS, fencing_token=7)
-    assert first is not None
-    again = advance(first, T.RESEND, NOW_MS + 5, fencing_token=9)
-    assert again is not None
+    first = record_attempt(Delivery(TARGET), NOW_MS, 7, "agent")
+    again = record_attempt(first, NOW_MS + 5, 9, "agent")
     assert (again.attempts, again.dispatch_ms, again.update_ms) == (2, NOW_MS, NOW_MS + 5)
     assert (first.fencing_token, again.fencing_token) == (7, 9)
 
 
-def test_late_result_is_stored_without_changing_the_state() -> None:
-    output = Struct()
-    output.update({"pong": True})
-    expired = advance(Delivery(TARGET, S.DISPATCHED), T.EXPIRY, NOW_MS)
-    assert expired is not None
-    late = advance(expired, T.NODE_SUCCEEDED, NOW_MS + 9, answer=CommandAnswer(S.SUCCEEDED, output))
-    assert late is not None
-    assert (late.state, late.late, late.update_ms) == (S.EXPIRED, True, NOW_MS)
-    assert late.reason == "NO_ANSWER_THEN_SUCCEEDED"
-    assert late.answer is not None
-    assert late.answer.output == output
+def test_only_the_recipient_of_every_attempt_can_know_that_a_command_never_started() -> None:
+    assert not Delivery(TARGET).may_have_started_elsewhere("a")
+    first = record_attempt(Delivery(TARGET), NOW_MS, 7, "a")
+    assert (first.may_have_started_elsewhere("a"), first.may_have_started_elsewhere("b")) == (False, True)
+    restored = advance(first, T.DISPATCH_UNCONFIRMED, NOW_MS)
+    assert restored is not None
+    for delivery in (record_attempt(first, NOW_MS, 7, "b"), restored, record_attempt(restored, NOW_MS, 7, "a")):
+        assert all(map(delivery.may_have_started_elsewhere, ("a", "b", "")))
 
 
 def test_first_result_wins() -> None:
@@ -99,24 +98,19 @@ def test_first_result_wins() -> None:
 def test_delivery_round_trips_through_protobuf(state: DeliveryState) -> None:
     output = Struct()
     output.update({"uptime": 4.0})
-    answered = state in TERMINAL_STATES and state is not S.INDETERMINATE
+    answered = state in TERMINAL_STATES
     delivery = Delivery(
         TARGET,
         state,
-        "" if answered else "SOME_REASON",
+        "SOME_REASON",
         3,
         NOW_MS,
         NOW_MS + 1,
         CommandAnswer(state, output, "text") if answered else None,
-        False,
         42,
-    )
-    assert delivery_from_message(TARGET.domain, delivery_to_message(delivery)) == delivery
-
-
-def test_late_result_round_trips_through_protobuf() -> None:
-    delivery = Delivery(
-        TARGET, S.EXPIRED, "NO_ANSWER_THEN_FAILED", 1, 1, 2, CommandAnswer(S.EXPIRED, None, "x"), True, 1
+        "group",
+        1_500,
+        "agent",
     )
     assert delivery_from_message(TARGET.domain, delivery_to_message(delivery)) == delivery
 

@@ -69,7 +69,7 @@ class Zone:
     def link(self, node: str) -> None:
         self._opened += 1
         self.links[node] = str(self._opened).encode()
-        self.step(LinkOpened(node, "zone", self.links[node]))
+        self.step(LinkOpened(node, "zone", self.links[node], "agent"))
 
     def issue(self, nodes: tuple[str, ...], semantics: Semantics = Semantics.AT_LEAST_ONCE) -> str:
         name = f"c{len(self.commands):03}"
@@ -84,7 +84,7 @@ class Zone:
     def fail_over(self) -> None:
         self.core, self.links, log = Deliverer(2, None, lambda: 0.0), {}, self.log
         for name, seen in self.commands.items():
-            known = {t.node: RecordedDelivery(d, False, True) for t, d in log.items() if t.command_id == name}
+            known = {t.node: RecordedDelivery(d, True) for t, d in log.items() if t.command_id == name}
             self.step(CommandSeen(seen.command, known, seen.cancel_requested))
 
 
