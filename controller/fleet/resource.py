@@ -25,10 +25,10 @@ from controller.fleet.state_view import (
 from controller.fleet.twin.domain import is_known_domain
 from federation.errors import InvalidWrite, NotFound
 from federation.events import aspects
-from federation.events.aspects import EXISTENCE
+from federation.events.aspects import EXISTENCE, JOB
 from federation.events.identifiers import Aspect, Key, is_valid_id
 from federation.state.state import FederationState
-from souverix.v1 import policy_pb2
+from souverix.v1 import job_pb2, policy_pb2
 
 M = TypeVar("M", bound=Message)
 
@@ -167,3 +167,6 @@ class SingletonKind(ResourceKind[M]):
     def exists(self, state_view: StateView, domain: str, subject: str) -> bool:
         """Returns whether the resource's domain exists."""
         return is_known_domain(state_view, domain)
+
+
+JOB_KIND = ResourceKind(job_pb2.Job, "jobs", JOB)

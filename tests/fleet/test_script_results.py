@@ -163,7 +163,7 @@ def test_the_result_limit_counts_the_targets_in_all_domains(
 
     request = command_pb2.ListCommandsRequest(node="edge-1")
     sizes = [command.delivery.script_result.ByteSize() for command in root.api.ListCommands(request).commands]
-    assert [size > SMALL_RESULT_BYTES for size in sizes] == [limit_bytes == LARGE_RESULT_BYTES] * 2
+    assert sizes == [pytest.approx(limit_bytes - 50, abs=50)] * 2
     assert len(root.ctl(f"get commands --from-job {ROOT}/check --node edge-1 -o json").json["commands"]) == 1
 
 

@@ -28,7 +28,7 @@ from controller.fleet.commands.messages import (
     list_targets,
 )
 from controller.fleet.commands.targets import resolve_targets
-from controller.fleet.rollouts.jobs import JOB_KIND
+from controller.fleet.resource import JOB_KIND
 from controller.fleet.state_view import StateView
 from controller.fleet.twin.fields import check_text, parse_resource_id
 from controller.fleet.twin.hops import estimate_air_gap_delay_ms, is_behind_air_gap

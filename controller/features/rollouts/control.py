@@ -12,13 +12,13 @@ from controller.features.rollouts.access import resolve_domain_rollout, takes_pa
 from controller.features.rollouts.rollout import read_rollout, read_rollout_record
 from controller.features.rollouts.status import build_rollout_message, parse_domain_rollout_name
 from controller.fleet.assignment.redundancy_groups import find_group_rule
-from controller.fleet.resource import POLICY
+from controller.fleet.resource import JOB_KIND, POLICY
 from controller.fleet.revisions import decisions
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
 from controller.fleet.rollouts.controls import draft_policy_action, draft_user_stop
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.exceptions import DEFAULT_TTL_MS, MAX_GROUPS, MAX_TTL_MS, exception_key
-from controller.fleet.rollouts.jobs import DAY_MS, JOB_KIND, Job, read_job
+from controller.fleet.rollouts.jobs import DAY_MS, Job, read_job
 from controller.fleet.rollouts.local_control import LOCAL_ACTIONS, draft_local_action
 from controller.fleet.state_view import StateView, find_node_placement, get_authority_table, timestamp
 from controller.fleet.twin.domain import check_domain

@@ -14,7 +14,8 @@ from controller.features.rollouts.status import build_rollout_message
 from controller.features.rollouts.waves import Rows, check_filter, check_strategy
 from controller.fleet.commands.issuing import check_action
 from controller.fleet.commands.script_results import SMALL_RESULT_BYTES, choose_result_limit
-from controller.fleet.rollouts.jobs import DAY_MS, DEFAULT_TTL_MS, JOB_KIND, MAX_TTL_MS, read_job
+from controller.fleet.resource import JOB_KIND
+from controller.fleet.rollouts.jobs import DAY_MS, DEFAULT_TTL_MS, MAX_TTL_MS, read_job
 from controller.fleet.state_view import StateView, set_time
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_size

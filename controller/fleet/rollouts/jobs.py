@@ -6,7 +6,6 @@ import hashlib
 from typing import Final, NamedTuple
 
 from controller.fleet.desired.change_rules import ConstraintLevel
-from controller.fleet.resource import ResourceKind
 from controller.fleet.revisions.decisions import JOB_UID_PREFIX, DecisionLog, RolloutId, read_decisions
 from controller.fleet.revisions.sites import find_site, read_clearance_ms
 from controller.fleet.rollouts.exceptions import Restrictions, get_restrictions
@@ -16,8 +15,6 @@ from federation.events.features import is_understood
 from federation.events.identifiers import Key
 from souverix.unknown_fields import serialize_canonical
 from souverix.v1 import job_pb2, node_pb2
-
-JOB_KIND: Final = ResourceKind(job_pb2.Job, "jobs", JOB)
 
 DAY_MS: Final = 86_400_000
 DEFAULT_TTL_MS: Final = 7 * DAY_MS
