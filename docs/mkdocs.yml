@@ -86,6 +86,7 @@ nav:
       - reference/queries.md
       - reference/node-fields.md
       - reference/updaters.md
+      - reference/commands.md
       - reference/scripts.md
       - reference/errors.md
       - reference/log-lines.md
