@@ -5,16 +5,13 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import aclosing
 from datetime import timedelta
-from typing import TYPE_CHECKING, TypedDict
+from typing import Any, Protocol, TypedDict
 
 from grpc import StatusCode
 
 from souverix.client.command_results import CommandProgress, CommandResult
 from souverix.client.errors import ApiError, BadInput, ResultsPending
 from souverix.v1 import command_pb2
-
-if TYPE_CHECKING:
-    from souverix.client.client import AsyncClient
 
 #: The values of a script's parameters, by name.
 Parameters = Mapping[str, str | int | bool]
@@ -96,10 +93,18 @@ def _build_targets(options: ScriptOptions) -> command_pb2.Targets:
     return targets
 
 
+class _Client(Protocol):
+    """The methods of `AsyncClient` that a handle uses."""
+
+    async def call(self, request: Any) -> Any: ...
+
+    def watch(self, request: Any, limit_s: float | None) -> AsyncGenerator[Any, None]: ...
+
+
 class AsyncCommand:
     """A handle to an issued command. It is valid while its client is open."""
 
-    def __init__(self, client: AsyncClient, state: command_pb2.Command) -> None:
+    def __init__(self, client: _Client, state: command_pb2.Command) -> None:
         self._client = client
         #: The command as of its issue, or as of the last call to `refresh`, `cancel` or `wait`.
         self.state = state

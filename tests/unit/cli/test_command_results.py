@@ -165,12 +165,15 @@ async def test_failed_in_selects_only_nodes_where_the_command_cannot_have_succee
 ) -> None:
     states = ("FAILED", "REJECTED", "EXPIRED", "INDETERMINATE", "CANCELLED", "DISPATCHED", "PENDING")
     script_command(controller, 3)
-    script_deliveries(controller, *(step(state.lower(), state) for state in states))
+    interrupted = step("rebooted", "FAILED")
+    interrupted.changed.reason = "INTERRUPTED"
+    script_deliveries(controller, interrupted, *(step(state.lower(), state) for state in states))
 
     result = await ctl("command", "restart", "--failed-in", "c0", "--server", await serve(controller))
 
     (request,) = controller.requests(command_pb2.IssueCommandRequest)
     assert request.targets == command_pb2.Targets(nodes=["failed", "rejected", "expired"])
+    assert "leaves out rebooted, where the command is FAILED (INTERRUPTED)" in result.err
     for state in states[3:]:
         assert f"leaves out {state.lower()}, where the command is {state}" in result.err
 

@@ -25,6 +25,7 @@ from souverix.cli.waiting import add_wait, check_fields
 from souverix.client import Client, CommandResult
 from souverix.client.command_results import format_nodes
 from souverix.client.errors import BadInput, ClientError
+from souverix.command_reasons import INTERRUPTED
 from souverix.formatting import enum_field_name, format_count, format_exact_duration, format_whole_duration
 from souverix.settings.options import combined, option
 from souverix.v1 import command_pb2
@@ -72,7 +73,7 @@ DELIVERY_COLUMNS: Columns = {
     Abridged("RESULT"): summarize_delivery,
 }
 
-#: The states that --failed-in selects.
+#: The states that --failed-in selects, unless the command was interrupted.
 _FAILED_STATES = (
     command_pb2.DELIVERY_STATE_FAILED,
     command_pb2.DELIVERY_STATE_REJECTED,
@@ -225,10 +226,13 @@ def _find_failed_nodes(session: Session, name: str) -> list[str]:
     failed_nodes: list[str] = []
     omitted_nodes: dict[str, list[str]] = {}
     for delivery in session.connection.fetch_all(request).deliveries:
-        if delivery.state in _FAILED_STATES:
+        state = enum_field_name(delivery, "state")
+        if delivery.reason == INTERRUPTED:  # A script that reboots its host fails in this way, despite doing its work.
+            omitted_nodes.setdefault(f"{state} ({INTERRUPTED})", []).append(delivery.node)
+        elif delivery.state in _FAILED_STATES:
             failed_nodes.append(delivery.node)
         else:
-            omitted_nodes.setdefault(enum_field_name(delivery, "state"), []).append(delivery.node)
+            omitted_nodes.setdefault(state, []).append(delivery.node)
     for state, nodes in omitted_nodes.items():
         session.output.warn(f"--failed-in leaves out {format_nodes(nodes)}, where the command is {state}")
     if not failed_nodes:
