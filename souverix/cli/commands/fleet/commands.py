@@ -145,7 +145,7 @@ _wait_options = combined(
     option(
         "--wait-timeout DURATION",
         "How long to wait for results. On timeout, the exit code is 7 and the command keeps running. Default: until "
-        "the command has expired, and no node is running it.",
+        "the command has expired, or up to 1h longer while a node is running it.",
         type=parse_duration,
     ),
 )
