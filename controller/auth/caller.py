@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 from controller.fleet.audit.changes import truncate_value
 from controller.fleet.audit.verbs import request_verb
 from federation.errors import RestoreProofRequired
+from souverix.internal.v1.records_pb2 import IssuerCertificate
 from souverix.manual_changes import APPLY_CLIENT, TAKE_OVER_CLIENT
 from souverix.v1 import audit_pb2
 
@@ -53,6 +54,8 @@ class Caller(NamedTuple):
     requires_current: bool = False
     #: Whether the caller accepts that older controllers will not understand a write.
     allows_version_skew: bool = False
+    #: The certificate of a user. None for machines, and for users who presented a token or no credentials.
+    certificate: IssuerCertificate | None = None
 
     def require_restore_proof(self, action: str) -> None:
         """Raises `RestoreProofRequired` if `unproven_at` is set. `action` is a verb phrase for the error message."""

@@ -7,6 +7,7 @@ from datetime import datetime
 from typing import ClassVar
 
 from controller.fleet.revocation.targets import CertificateRef
+from souverix.internal.v1.records_pb2 import IssuerCertificate
 from souverix.trust.ca import BACKDATE_MARGIN
 from souverix.trust.identity import Identity
 from souverix.trust.lineage import Lineage
@@ -58,6 +59,24 @@ class ClientIdentity:
     def domain(self) -> str:
         """The domain whose CA issued the certificate. The client has no permissions outside its subtree."""
         return self.identity.domain
+
+    def to_issuer_certificate(self) -> IssuerCertificate:
+        """Returns the identifiers that a command or job records, so that a later revocation can stop it."""
+        chain = [
+            IssuerCertificate.Link(
+                domain=link.domain,
+                fingerprint=bytes.fromhex(link.fingerprint),
+                serial_number=bytes.fromhex("0" * (len(link.serial) % 2) + link.serial),
+            )
+            for link in self.issued_chain
+        ]
+        return IssuerCertificate(
+            principal=self.principal,
+            chain=chain,
+            renewed_from=self.renewed_from,
+            lineage_start_time={"seconds": self.lineage_start_s},
+            ca_key_hash=self.issuer_key,
+        )
 
 
 @dataclass(frozen=True, slots=True)

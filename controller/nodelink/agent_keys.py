@@ -107,6 +107,9 @@ def draft_pin(
         time=timestamp(proposal.wall_ms),
         encryption_key=encryption_key if encryption_key.public_key else None,
     )
+    if (previous := _read_agent_key(proposal, domain, node)) is not None and previous.reset_count:
+        pin.reset_count = previous.reset_count
+        pin.reset_time.CopyFrom(previous.reset_time)
     details = {"key_id": key_id}
     if certificate_owner is not None:
         pin.certificate = details["certificate"] = certificate_owner.fingerprint
@@ -211,9 +214,10 @@ def draft_key_release(context: WriteContext, domain: str, subject: str, reason: 
     `subject` has the form "nodes/ID". `reason` is stored in the record that replaces the key.
     """
     proposal, node = context.proposal, subject.partition("/")[2]
-    if not pinned_key(proposal, domain, node):
+    pin, now = _read_agent_key(proposal, domain, node), timestamp(proposal.wall_ms)
+    if pin is None or not pin.public_key:
         return False
-    released_key = reconnect_pb2.AgentKey(reason=reason, time=timestamp(proposal.wall_ms))
+    released_key = reconnect_pb2.AgentKey(reason=reason, time=now, reset_count=pin.reset_count + 1, reset_time=now)
     context.write(domain, subject, AGENT_KEY, released_key)
     draft_resolution(
         proposal,

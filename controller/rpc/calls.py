@@ -24,7 +24,7 @@ from controller.auth.client_identity import (
     set_current_identity,
     uses_tls,
 )
-from controller.auth.identities import VerifiedIdentity
+from controller.auth.identities import ClientIdentity, VerifiedIdentity
 from controller.auth.methods import OPEN_SERVICES, PRESENT_GRANT, READ_METHODS
 from controller.auth.scope import updated_resource
 from controller.errors.exceptions import AccessDenied, JournalClosed, JournalError, ServiceError
@@ -43,6 +43,7 @@ from federation.errors import FederationError
 from souverix.formats.bundle.errors import InvalidBundle
 from souverix.telemetry.context import current, extract_trace_context
 from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
+from souverix.trust.identity import Kind
 from souverix.trust.principals import is_principal
 from souverix.v1 import audit_pb2
 
@@ -90,6 +91,9 @@ def get_caller(context: grpc.aio.ServicerContext[Any, Any]) -> Caller:
                 "the token was sent without TLS and may be compromised; obtain a new token and send it only over TLS",
             )
         principal = _parse_principal(metadata.get(PRINCIPAL_METADATA, ANONYMOUS))
+    certificate = None
+    if isinstance(identity, ClientIdentity) and identity.identity.kind is Kind.USER:
+        certificate = identity.to_issuer_certificate()
     reason, client = metadata.get(REASON_METADATA), metadata.get(CLIENT_METADATA)
     return Caller(
         principal,
@@ -102,6 +106,7 @@ def get_caller(context: grpc.aio.ServicerContext[Any, Any]) -> Caller:
         client=str(client) if client in CLIENTS else "api",
         requires_current=READ_MODE_METADATA in metadata,
         allows_version_skew=metadata.get(ALLOW_SKEW_METADATA) == "true",
+        certificate=certificate,
     )
 
 

@@ -45,6 +45,8 @@ class ResourceMethods(ServicePart, Generic[M]):
     kind: ClassVar[ResourceKind[Any]]
     #: The collections whose records affect the computed fields. See `find_dependents`.
     input_collections: ClassVar[tuple[str, ...]] = ()
+    #: Whether the creator's certificate is stored with a resource, because revoking it must stop the resource.
+    records_certificate: ClassVar[bool] = False
 
     @property
     def needs_authority(self) -> bool:
@@ -115,8 +117,12 @@ class ResourceMethods(ServicePart, Generic[M]):
             if exists(context.proposal, domain, subject):
                 name = self.kind.name(domain, subject)
                 raise AlreadyExists(f"{name} already exists; update it or choose another ID", subject=name)
-            now = timestamp(context.proposal.wall_ms)
-            context.write(domain, subject, EXISTENCE, records_pb2.Existence(exists=True, time=now))
+            existence = records_pb2.Existence(
+                exists=True,
+                time=timestamp(context.proposal.wall_ms),
+                issuer_certificate=caller.certificate if self.records_certificate else None,
+            )
+            context.write(domain, subject, EXISTENCE, existence)
             context.write(domain, subject, self.kind.aspect, spec)
 
         return await self.write(request, caller, domain, subject, decide)

@@ -26,6 +26,9 @@ from souverix.trust.tokens import MAX_GROUPS
 #: Hop limit for a forwarded write. It exceeds the depth of any realistic domain tree, and terminates routing loops.
 MAX_HOPS = 8
 
+#: Maximum size of `Forward.certificate`. It fits a chain of twelve CAs with full lineages.
+MAX_CERTIFICATE_BYTES = 32 * 1024
+
 #: Maximum number of concurrent forwarded writes. It bounds memory use, and exceeds the expected number of clients.
 MAX_FORWARDS = 4096
 
@@ -137,6 +140,7 @@ class WriteForwarder:
                     client=caller.client,
                     unproven_at=caller.unproven_at,
                     allows_version_skew=caller.allows_version_skew,
+                    certificate=caller.certificate,
                 )
             )
         )
@@ -165,6 +169,7 @@ class WriteForwarder:
             client=forward.client,
             unproven_at=forward.unproven_at,
             allows_version_skew=forward.allows_version_skew,
+            certificate=forward.certificate if forward.HasField("certificate") else None,
         )
         if self._replica.needs_restore_proof:
             caller = caller._replace(unproven_at=self._replica.config.controller.id)
@@ -247,7 +252,7 @@ class WriteForwarder:
             return ServiceError(
                 grpc.StatusCode.INVALID_ARGUMENT,
                 "PRINCIPAL_MALFORMED",
-                f"{peer} forwarded a write with an invalid principal or group list",
+                f"{peer} forwarded a write with an invalid principal, certificate or group list",
             )
         route_domains = [authority_table.find_domain_served_by(controller) for controller in forward.via]
         is_valid = 0 < len(forward.via) <= MAX_HOPS and forward.via[-1] == peer
@@ -287,9 +292,10 @@ class WriteForwarder:
 
 
 def _has_valid_names(forward: sync_pb2.Forward) -> bool:
-    """Returns whether the principal and group names are well-formed, and therefore safe to write to the audit log."""
+    """Returns whether the caller's names and certificate are well-formed, and therefore safe to write to the log."""
     return (
         is_principal(forward.principal)
+        and forward.certificate.ByteSize() <= MAX_CERTIFICATE_BYTES
         and len(forward.groups) <= MAX_GROUPS
         and all(is_member(group) for group in forward.groups)
     )

@@ -470,9 +470,15 @@ class Resource:
             options.change_options,
         )
 
-    def add_delete(self, extra_help: str, method: str = "Delete", extra_options: Sequence[Decorator] = ()) -> None:
-        """Adds `delete KIND NAME`. `extra_help` is added to its help, and `extra_options` to its options."""
-        self.add_action(verbs.delete, method, extra_help, extra_options=extra_options)
+    def add_delete(
+        self,
+        extra_help: str,
+        method: str = "Delete",
+        extra_options: Sequence[Decorator] = (),
+        after: Callable[[Session, Any], None] | None = None,
+    ) -> None:
+        """Adds `delete KIND NAME`. See `add_action` for the arguments."""
+        self.add_action(verbs.delete, method, extra_help, extra_options=extra_options, after=after)
 
     def add_action(
         self,
@@ -481,6 +487,7 @@ class Resource:
         extra_help: str,
         reason: Decorator = options.reason_option,
         extra_options: Sequence[Decorator] = (),
+        after: Callable[[Session, Any], None] | None = None,
     ) -> None:
         """Adds a command that calls an RPC on one resource, identified by name and optional etag.
 
@@ -490,6 +497,7 @@ class Resource:
             extra_help: Additional help text.
             reason: The --reason option to use if the request has a reason field.
             extra_options: Additional options.
+            after: Prints more about the reply, after the outcome.
         """
 
         def run(session: Session, name: str, **option_values: Any) -> None:
@@ -498,6 +506,8 @@ class Resource:
                 self.confirm_write(session, request, name, lambda: (self.fetch(session, name)[1], None), option_values)
             reply = send(session, request, option_values)
             self.present_write(session, reply, name, f"{method.lower().removesuffix('e')}ed", option_values)
+            if after is not None:
+                after(session, reply)
 
         has_reason = "reason" in self.request_type(method).fields_by_name
         self.add_command(

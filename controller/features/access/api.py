@@ -15,6 +15,7 @@ from controller.auth.methods import METHODS, READ_METHODS
 from controller.auth.roles import BINDABLE_ROLES, Role
 from controller.errors.exceptions import AccessDenied
 from controller.features.access.link_check import check_link
+from controller.features.access.pending_work import IssuedWork, find_pending_work
 from controller.fleet.twin.fields import check_id, check_text
 from controller.replica.replica import Replica
 from controller.rpc.resources import ResourceMethods
@@ -56,6 +57,34 @@ class RoleBindingMethods(ResourceMethods[access_pb2.RoleBinding]):
     def matches(self, request: Any, resource: access_pb2.RoleBinding) -> bool:
         """Returns whether a role binding matches the list request's member filter."""
         return not request.member or request.member in resource.spec.members
+
+    async def delete(self, request: Any, caller: Caller) -> Any:
+        """Deletes a role binding, and names the unfinished commands and jobs of its members."""
+        domain, subject = self.kind.parse_name(request.name)
+        # A deleted binding keeps its last value, so a retry also finds the members.
+        spec = self.kind.aspect.read(self._state, domain, subject)
+        reply: access_pb2.DeleteRoleBindingResponse = await super().delete(request, caller)
+        if spec is None or caller.via:  # The controller that the client called fills in the response.
+            return reply
+
+        def is_affected(work: IssuedWork) -> bool:
+            is_covered = Role(spec.role) is Role.FLEET_ADMIN or self._state.authority.is_within(work.domain, domain)
+            return is_covered and any(_may_include(member, work.principal) for member in spec.members)
+
+        pending_work = await find_pending_work(self._replica, caller, is_affected)
+        if pending_work.items:
+            reply.pending_work.CopyFrom(pending_work)
+        return reply
+
+
+def _may_include(member: str, principal: str) -> bool:
+    """Returns whether a binding's member is the principal, or a group of the principal's identity provider.
+
+    Only a token lists a user's groups, so any user of that provider may have acted as a member of the group.
+    """
+    if member.startswith("group:"):
+        return principal.startswith("oidc:") and member.rpartition("@")[2] == principal.rpartition("@")[2]
+    return member == principal
 
 
 class AccessChecks(ServicePart):

@@ -9,8 +9,10 @@ import grpc
 
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
+from controller.features.access.pending_work import find_pending_work
 from controller.fleet.resource import ResourceKind
 from controller.fleet.revocation.entries import MAX_ACTIVE_REVOCATIONS, read_revocation
+from controller.fleet.revocation.issuers import is_covered_by
 from controller.fleet.revocation.nodes import revoked_principals
 from controller.fleet.revocation.targets import (
     COLLECTION,
@@ -84,7 +86,15 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
                 build_revocation_spec(revocation_request, request.reason, state_view.wall_ms),
             )
 
-        return await self.write(request, caller, domain, subject, decide)
+        reply: revocation_pb2.RevokeCertificateResponse = await self.write(request, caller, domain, subject, decide)
+        certificates = reply.revocation.spec.certificates
+        cutoff_s = certificates.identity.issued_before.seconds if certificates.HasField("identity") else None
+        pending_work = await find_pending_work(
+            self._replica, caller, lambda work: is_covered_by(work.certificate, domain, subject, cutoff_s)
+        )
+        if pending_work.items:
+            reply.pending_work.CopyFrom(pending_work)
+        return reply
 
     def read(self, state_view: StateView, domain: str, subject: str) -> revocation_pb2.Revocation | None:
         """Returns a revocation with its concurrent values merged, or None if it does not exist."""

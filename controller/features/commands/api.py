@@ -14,6 +14,7 @@ from controller.features.commands.outputs import read_delivery
 from controller.features.commands.targets import find_matching_nodes, forecast_targets
 from controller.features.commands.waits import DeliveryForecaster
 from controller.features.nodes.reads import take_node_snapshot
+from controller.fleet.commands.cancellations import read_cancellations
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.issuing import build_command_records, derive_command_id
 from controller.fleet.commands.messages import (
@@ -27,6 +28,7 @@ from controller.fleet.commands.messages import (
     iter_command_records,
     list_targets,
 )
+from controller.fleet.commands.rejections import count_key_resets
 from controller.fleet.commands.targets import resolve_targets
 from controller.fleet.resource import JOB_KIND
 from controller.fleet.state_view import StateView
@@ -51,7 +53,6 @@ from federation.events.aspects import COMMAND, COMMAND_CANCEL
 from federation.events.clock import ms_to_hlc
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
-from souverix.internal.v1 import records_pb2
 from souverix.v1 import command_pb2
 
 #: Sort rank of each delivery state for `failures_first`. Unlisted states are failures and have rank 0.
@@ -103,6 +104,10 @@ class CommandService(ServicePart):
             now_ms,
             caller.traceparent,
             wait_ms,
+            certificate=caller.certificate,
+            key_resets={
+                domain: count_key_resets(self._state, domain, nodes) for domain, nodes in nodes_by_domain.items()
+            },
         )
 
         def decide(context: WriteContext) -> None:
@@ -180,7 +185,7 @@ class CommandService(ServicePart):
     async def cancel_command(
         self, request: command_pb2.CancelCommandRequest, caller: Caller
     ) -> command_pb2.CancelCommandResponse:
-        """Requests cancellation of a command's unfinished deliveries."""
+        """Requests cancellation of a command's unfinished deliveries, or of the delivery to one node."""
         command_id = parse_resource_id(request.name, "commands")
         check_text(request.reason, "reason")
         _require_command(self._state, command_id)
@@ -192,11 +197,11 @@ class CommandService(ServicePart):
                 raise WrongState(
                     f"cannot cancel {request.name}: the command has already finished", subject=request.name
                 )
-            cancel_request = records_pb2.CancelRequest(command_id=command_id, reason=request.reason)
-            for domain in self._find_cancellable_domains(context, command_id):
-                key = Key(domain, request.name, COMMAND_CANCEL)
-                if context.proposal.winner(key) is None:
-                    context.write(*key, cancel_request)
+            for domain in self._find_cancellable_domains(context, command_id, request.node):
+                cancellations = read_cancellations(context.proposal, domain, request.name)
+                if not cancellations.covers(request.node):
+                    cancel_request = cancellations.build_request(command_id, request.reason, request.node)
+                    context.write(domain, request.name, COMMAND_CANCEL, cancel_request)
 
         def fill_reply(state_view: StateView, reply: command_pb2.CancelCommandResponse) -> None:
             reply.command.CopyFrom(_require_command(state_view, command_id))
@@ -328,8 +333,10 @@ class CommandService(ServicePart):
         is_visible: DomainVisibility,
     ) -> command_pb2.Command | None:
         """Returns the command if it matches the list's filters, otherwise None."""
-        records = iter_command_records(self._state, command_id)
-        if request.job and not any(write.body().job == request.job for _, write in records):
+        writes = [write for _, write in iter_command_records(self._state, command_id)]
+        if request.job and not any(write.body().job == request.job for write in writes):
+            return None
+        if request.principal and not any(write.principal == request.principal for write in writes):
             return None
         targets = list_targets(self._state, command_id) if request.node else []
         node_target = next(
@@ -349,15 +356,21 @@ class CommandService(ServicePart):
         states = {field.number for field, _ in command.deliveries.ListFields()}
         return command if not request.states or states.intersection(request.states) else None
 
-    def _find_cancellable_domains(self, context: WriteContext, command_id: str) -> list[str]:
-        """Returns the domains in this controller's subtree that have unfinished deliveries.
+    def _find_cancellable_domains(self, context: WriteContext, command_id: str, node: str) -> list[str]:
+        """Returns the domains in this controller's subtree that have unfinished deliveries, to `node` if it is set.
 
-        Raises `DomainOutOfScope` if there are none.
+        Raises `NotFound`, `WrongState` or `DomainOutOfScope` if there are none.
         """
         table = self._state.authority
         state_view = context.proposal
-        targets = list_targets(state_view, command_id)
+        subject = get_command_subject(command_id)
+        targets = [target for target in list_targets(state_view, command_id) if node in ("", target.node)]
+        if not targets:
+            raise NotFound(f"node {node[:80]!r} is not a target of {subject}", subject=subject)
         unfinished_targets = [target for target in targets if get_delivery(state_view, target).state not in FINISHED]
+        if not unfinished_targets:
+            place = node or "every node that this controller knows"
+            raise WrongState(f"cannot cancel {subject}: it has already finished on {place}", subject=subject)
         domains = list(dict.fromkeys(target.domain for target in unfinished_targets))
         subtree_domains = [domain for domain in domains if table.is_within(domain, self._own_domain)]
         if not subtree_domains:

@@ -18,7 +18,7 @@ from controller.fleet.revisions.history import PolicyHistory, read_policy_histor
 from controller.fleet.rollouts.controls import draft_policy_action, draft_user_stop
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.exceptions import DEFAULT_TTL_MS, MAX_GROUPS, MAX_TTL_MS, exception_key
-from controller.fleet.rollouts.jobs import DAY_MS, Job, read_job
+from controller.fleet.rollouts.jobs import DAY_MS, Job, read_job, why_revoked
 from controller.fleet.rollouts.local_control import LOCAL_ACTIONS, draft_local_action
 from controller.fleet.state_view import StateView, find_node_placement, get_authority_table, timestamp
 from controller.fleet.twin.domain import check_domain
@@ -261,6 +261,8 @@ def _require_controllable(job: Job, request: ControlRolloutRequest, now_ms: int)
 def _require_running(job: Job, now_ms: int, *, may_be_aborted: bool = False) -> None:
     if job.decisions.has_abort and not may_be_aborted:
         raise WrongState(f"{job.name} was aborted and cannot be restarted; create a new job", subject=job.name)
+    if job.is_revoked and not may_be_aborted:
+        raise WrongState(f"{job.name} cannot continue: {why_revoked(job)}; create a new job", subject=job.name)
     if job.has_expired(now_ms):
         raise WrongState(f"{job.name} has expired; create a new job", subject=job.name)
 

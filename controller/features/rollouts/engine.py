@@ -488,6 +488,8 @@ class Engine:
             ]
         if _is_release_key(key):
             return self._all_active()
+        if key.aspect in (aspects.REVOCATION, aspects.CERTIFICATE_AUTHORITY):  # Either can revoke a job's author.
+            return [domain_rollout for domain_rollout in self._all_active() if domain_rollout.is_job]
         return ()
 
     def _add_unreported_children(

@@ -33,6 +33,7 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
     """Implements JobService on one replica."""
 
     kind = JOB_KIND
+    records_certificate = True
 
     def check(self, spec: job_pb2.JobSpec) -> None:
         """Validates a job spec. Raises `InvalidWrite` with the path of the invalid field."""

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from controller.features.rollouts.rollout import Rollout
+from controller.fleet.rollouts.jobs import why_revoked
 from souverix.v1.rollout_pb2 import (
     ROLLOUT_STATE_ABORTED,
     ROLLOUT_STATE_COMPLETED,
@@ -31,6 +32,11 @@ class RolloutConditions(NamedTuple):
     #: Describes a release whose digest has changed since the revision was created. Empty if there is none.
     changed_release: str = ""
 
+    @property
+    def revocation(self) -> str:
+        """Explains that the certificate of a job's author is revoked. Empty if it is not, or for a policy."""
+        return why_revoked(self.rollout.job) if self.rollout.job else ""
+
 
 class RolloutStateRule(NamedTuple):
     """One row of the decision table."""
@@ -51,6 +57,12 @@ RULES: Final = (
             "the deadline passed before all nodes had run the job; node counts are as of the deadline, and "
             "`souverixctl get commands` shows later results"
         ),
+    ),
+    RolloutStateRule(
+        ROLLOUT_STATE_ABORTED,
+        "the certificate with which an unfinished job was created is revoked",
+        lambda now: now.revocation and not now.is_complete,
+        lambda now: f"{now.revocation}; create a new job if it is still needed",
     ),
     RolloutStateRule(
         ROLLOUT_STATE_WAITING,

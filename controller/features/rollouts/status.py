@@ -113,7 +113,8 @@ def _get_current_state(rollout: Rollout, owner_record: DomainRolloutRecord) -> t
     is_record_current = rollout.matches_record(owner_record)
     if is_record_current and owner_record.state == rollout_pb2.ROLLOUT_STATE_EXPIRED:
         return owner_record.state, owner_record.reason
-    state, reason = derive_state(RolloutConditions(rollout, is_complete=not rollout.is_staged))
+    has_completed = is_record_current and owner_record.state == rollout_pb2.ROLLOUT_STATE_COMPLETED
+    state, reason = derive_state(RolloutConditions(rollout, is_complete=has_completed or not rollout.is_staged))
     if state in AWAITING_USER:
         return state, owner_record.reason if is_record_current and owner_record.state == state else reason
     if not rollout.is_staged:

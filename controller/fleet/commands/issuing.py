@@ -55,6 +55,9 @@ def build_command_records(
     now_ms: int,
     traceparent: str = "",
     wait_ms: Mapping[str, int] | None = None,
+    *,
+    certificate: records_pb2.IssuerCertificate | None = None,
+    key_resets: Mapping[str, Mapping[str, int]] | None = None,
 ) -> dict[str, records_pb2.CommandRecord]:
     """Validates a request and builds one command record per target domain.
 
@@ -66,6 +69,8 @@ def build_command_records(
         now_ms: The issue time, in milliseconds since the epoch.
         traceparent: The trace context for the command's later spans, if any.
         wait_ms: The expected delivery delay, by domain. It is added to the default TTL.
+        certificate: The issuer's certificate, if any.
+        key_resets: `CommandRecord.agent_key_resets`, by domain.
 
     Raises:
         InvalidWrite: If the request is invalid or the records are too large.
@@ -88,10 +93,16 @@ def build_command_records(
             reason=request.reason,
             traceparent=traceparent,
             override_constraints=request.override_constraints,
+            issuer_certificate=certificate,
+            agent_key_resets=(key_resets or {}).get(domain),
             max_result_bytes=choose_result_limit(target_count) if request.action.HasField("run_script") else 0,
         )
         for domain, nodes in nodes_by_domain.items()
     }
+    if certificate is not None and sum(record.ByteSize() for record in records.values()) > MAX_COMMAND_BYTES:
+        # A long lineage would keep a command from reaching a thousand domains. Keep only the original certificate.
+        for record in records.values():
+            del record.issuer_certificate.renewed_from[:-1]
     sizes = [record.ByteSize() for record in records.values()]
     if max(sizes) > MAX_EVENT_BYTES - EVENT_OVERHEAD_BYTES or sum(sizes) > MAX_COMMAND_BYTES:
         raise InvalidWrite(

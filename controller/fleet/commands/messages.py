@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 
+from controller.fleet.commands.cancellations import read_cancellations
 from controller.fleet.commands.delivery import (
     OUTCOMES,
     TERMINAL_STATES,
@@ -62,6 +63,9 @@ class CommandForNodes:
     is_supported: bool = True
     #: Maximum size of a script's result; 0 for other actions.
     max_result_bytes: int = 0
+    #: As in `CommandRecord`.
+    issuer_certificate: records_pb2.IssuerCertificate = field(default_factory=records_pb2.IssuerCertificate)
+    agent_key_resets: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def needs_permission(self) -> bool:
@@ -113,6 +117,8 @@ def command_from_record(domain: str, record: records_pb2.CommandRecord, hlc: int
         record.job,
         is_understood(record),
         clamp_result_limit(record.max_result_bytes) if record.action.HasField("run_script") else 0,
+        issuer_certificate=record.issuer_certificate,
+        agent_key_resets=record.agent_key_resets,
     )
 
 
@@ -300,7 +306,8 @@ def build_command_view(
     subject = get_command_subject(command_id)
     record, principal = visible_write.body(), visible_write.principal
     cancel_keys = [Key(domain, subject, COMMAND_CANCEL) for domain, _ in matching_writes]
-    cancels = [write for key in cancel_keys if can_read(key.domain) and (write := state_view.winner(key))]
+    readable = filter(can_read, (domain for domain, _ in matching_writes))
+    cancels = [write for domain in readable if (write := read_cancellations(state_view, domain, subject).for_all)]
     records = {domain: write.body() for domain, write in matching_writes}
     delivery_keys = [
         get_delivery_key(DeliveryTarget(domain, command_id, node))

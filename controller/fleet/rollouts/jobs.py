@@ -8,11 +8,13 @@ from typing import Final, NamedTuple
 from controller.fleet.desired.change_rules import ConstraintLevel
 from controller.fleet.revisions.decisions import JOB_UID_PREFIX, DecisionLog, RolloutId, read_decisions
 from controller.fleet.revisions.sites import find_site, read_clearance_ms
+from controller.fleet.revocation.issuers import is_revoked
 from controller.fleet.rollouts.exceptions import Restrictions, get_restrictions
 from controller.fleet.state_view import StateView, exists, get_authority_table
 from federation.events.aspects import EXISTENCE, JOB
 from federation.events.features import is_understood
 from federation.events.identifiers import Key
+from souverix.internal.v1.records_pb2 import IssuerCertificate
 from souverix.unknown_fields import serialize_canonical
 from souverix.v1 import job_pb2, node_pb2
 
@@ -37,6 +39,10 @@ class Job(NamedTuple):
     passed_ms: int | None
     #: Whether the site must wait until the job has passed the waves of the connected domains.
     is_withheld: bool
+    #: The certificate with which `author` created the job, if any.
+    issuer_certificate: IssuerCertificate | None
+    #: Whether that certificate is revoked, so that the job must start on no further node.
+    is_revoked: bool
 
     @property
     def expire_ms(self) -> int:
@@ -64,7 +70,8 @@ def read_job(state_view: StateView, name: str, domain: str = "") -> Job | None:
     write = state_view.winner(Key(owner, subject, JOB))
     if write is None or not exists(state_view, owner, subject):
         return None
-    spec, create_ms = write.body(), EXISTENCE.require(state_view, owner, subject).time.ToMilliseconds()
+    spec, existence = write.body(), EXISTENCE.require(state_view, owner, subject)
+    create_ms = existence.time.ToMilliseconds()
     digest = hashlib.sha256(b"%d %b" % (create_ms, serialize_canonical(spec)))
     rollout = RolloutId(owner, subject.partition("/")[2], JOB_UID_PREFIX + digest.hexdigest()[:32])
     decisions = read_decisions(state_view, rollout, domain)
@@ -72,7 +79,24 @@ def read_job(state_view: StateView, name: str, domain: str = "") -> Job | None:
     if site := find_site(get_authority_table(state_view), owner, domain):
         is_withheld = passed_ms is None and read_clearance_ms(state_view, rollout, owner) is None
         passed_ms = read_clearance_ms(state_view, rollout, site)
-    return Job(name, spec, write.principal, create_ms, rollout, decisions, site, passed_ms, is_withheld)
+    return Job(
+        name,
+        spec,
+        write.principal,
+        create_ms,
+        rollout,
+        decisions,
+        site,
+        passed_ms,
+        is_withheld,
+        existence.issuer_certificate if existence.HasField("issuer_certificate") else None,
+        is_revoked(state_view, existence.issuer_certificate),
+    )
+
+
+def why_revoked(job: Job) -> str:
+    """Explains that the certificate of a job's author is revoked. Returns an empty string if it is not."""
+    return f"the certificate with which {job.author} created the job is revoked" if job.is_revoked else ""
 
 
 def why_unapproved(job: Job) -> str:
@@ -82,10 +106,12 @@ def why_unapproved(job: Job) -> str:
 
 
 def get_job_restrictions(state_view: StateView, job: Job, domain: str, now_ms: int) -> Restrictions:
-    """Returns the constraints, freezes and missing approvals that delay a job in a domain at `now_ms`."""
+    """Returns the constraints, freezes, missing approvals and revocations that block a job in a domain at `now_ms`."""
     restrictions = get_restrictions(state_view, domain, job.name, now_ms)
     # An unknown field could narrow the job to fewer nodes.
-    reason = why_unapproved(job) if is_understood(job.spec) else "the job needs a newer controller"
+    reason = (
+        (why_revoked(job) or why_unapproved(job)) if is_understood(job.spec) else "the job needs a newer controller"
+    )
     if reason:
         restrictions.levels.append(ConstraintLevel(job.name, node_pb2.Constraints(), blocker=reason))
     return restrictions

@@ -10,6 +10,7 @@ import numpy as np
 from controller.features.nodes.reads import take_node_snapshot
 from controller.features.policies.sampling import MAX_EXAMPLE_NODES
 from controller.fleet.audit.changes import truncate_value
+from controller.fleet.commands.cancellations import read_cancellations
 from controller.fleet.rollouts.jobs import Job, read_job, why_unapproved
 from controller.readmodel.filter import build_rollout_filter
 from controller.replica.node_rules import get_current_freshness
@@ -17,7 +18,7 @@ from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.bundle.resources import Resource
 from federation.errors import InvalidWrite
-from federation.events.aspects import COMMAND, COMMAND_CANCEL
+from federation.events.aspects import COMMAND
 from federation.state.state import FederationState
 from souverix.v1 import command_pb2, plan_pb2
 
@@ -45,7 +46,7 @@ def _predict_command(
         or not command.action.HasField("restart")
         or command.expire_time.ToMilliseconds() <= wall_clock_ms()
         or COMMAND.read(before, *resource) is not None
-        or COMMAND_CANCEL.read(after, *resource) is not None
+        or read_cancellations(after, *resource).for_all
     ):
         return None
     return _describe(command.action, f"command {resource.id}", command.nodes, len(command.nodes))
@@ -77,7 +78,7 @@ async def _predict_job(replica: Replica, after: FederationState, resource: Resou
 
 
 def _is_released(job: Job) -> bool:
-    return not (job.is_withheld or why_unapproved(job))
+    return not (job.is_withheld or job.is_revoked or why_unapproved(job))
 
 
 def _is_running(job: Job) -> bool:

@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from souverix.cli import listing, options, verbs
+from souverix.cli.commands.fleet.cancellation import cancel
 from souverix.cli.commands.fleet.command_results import follow_results, format_counts, print_result, summarize_delivery
 from souverix.cli.commands.fleet.scripts import build_script_action, script_options
 from souverix.cli.confirmation import MAX_NODES_WITHOUT_PROMPT, confirm, dry_run, yes_option
@@ -17,7 +18,7 @@ from souverix.cli.errors import NotFound
 from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Abridged, Minor
 from souverix.cli.output.times import duration_seconds, format_age, format_time, format_time_with_age, parse_duration
-from souverix.cli.requests import apply_options, send
+from souverix.cli.requests import apply_options
 from souverix.cli.resources import Resource
 from souverix.cli.results import Columns, format_due_time, present_details, present_rows, present_write, show_table
 from souverix.cli.session import Session, Verbs
@@ -371,21 +372,7 @@ def results(session: Session, name: str, **option_values: Any) -> None:
     _follow_results(session, command, option_values)
 
 
-@group.command("cancel")
-@COMMANDS.argument
-@options.reason_option
-@options.change_options
-def cancel(session: Session, **option_values: Any) -> None:
-    """Cancel a command. Nodes that have already received it are asked to stop.
-
-    COMMAND is an ID from `get commands`. Exits with code 4 if the command has already finished.
-
-    \b
-    souverixctl command cancel 6f3c… --reason "wrong zone"
-    """
-    reply = send(session, command_pb2.CancelCommandRequest(), option_values)
-    outcome = f"cancellation of {reply.command.id} requested; now {_format_delivery_states(reply.command)}"
-    present_write(session, reply, outcome)
+group.add_command(cancel)
 
 
 @verbs.get.command("commands")

@@ -9,6 +9,7 @@ import click
 from google.protobuf.message import Message
 
 from souverix.cli import completion, options, verbs
+from souverix.cli.commands.fleet.cancellation import print_pending_work
 from souverix.cli.editing import add_edit, add_label
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import format_time
@@ -111,7 +112,12 @@ def create_binding(session: Session, name: str, **option_values: Any) -> None:
 BINDINGS.add_get()
 BINDINGS.add_describe()
 BINDINGS.add_set("--member user:alice --member group:noc@corp")
-BINDINGS.add_delete("All members of the binding lose the role.")
+BINDINGS.add_delete(
+    "All members of the binding lose the role. Their unfinished commands and jobs are listed, but not cancelled.",
+    after=lambda session, reply: print_pending_work(
+        session, reply.pending_work, "deleting the binding of their issuer does not stop them"
+    ),
+)
 add_edit(BINDINGS)
 add_label(BINDINGS)
 add_wait(BINDINGS, "delete")

@@ -8,6 +8,7 @@ import click
 from cryptography import x509
 
 from souverix.cli import options
+from souverix.cli.commands.fleet.cancellation import print_pending_work
 from souverix.cli.commands.trust.ca_files import load_certificates
 from souverix.cli.output.table import Key, Minor
 from souverix.cli.output.times import format_time, time_ago
@@ -94,6 +95,7 @@ def revoke(session: Session, certificates: tuple[x509.Certificate, ...] | None, 
     """Revoke one certificate, or all existing certificates for an identity. This cannot be undone.
 
     Once a controller receives the revocation, it rejects new requests and closes open streams that use the certificate.
+    It also rejects the queued commands and jobs that were issued with it, which the output lists.
 
     KIND is controller, node, relay or user. You can issue new certificates for the identity immediately. Renewals of a
     revoked certificate are also revoked, so the machine needs a new join token. The exception is --serial, which
@@ -125,6 +127,8 @@ def revoke(session: Session, certificates: tuple[x509.Certificate, ...] | None, 
     revocation = reply.revocation
     outcome = f"revoked in {revocation.domain}: {format_revoked(revocation.spec.certificates)}"
     present_write(session, reply, outcome)
+    consequence = "the revocation keeps them from starting on further nodes, but does not stop them where they run"
+    print_pending_work(session, reply.pending_work, consequence)
     warning = format_renewal_warning(revocation)
     if warning:
         session.output.warn(warning)
