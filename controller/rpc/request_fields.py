@@ -14,6 +14,7 @@ from google.protobuf.message import Message
 from controller.errors.exceptions import ServiceError
 from federation.errors import InvalidField
 from federation.events.invalid_values import is_valid_duration, is_valid_timestamp
+from souverix.selections import iter_blank_fields
 from souverix.unknown_fields import format_paths, has_unknown_fields, iter_unknown
 from souverix.v1.trust_pb2 import InstalledTrust
 
@@ -160,6 +161,12 @@ def _enum_fields(message_type: Descriptor, prefix: str = "") -> tuple[_EnumField
         if values or subfields:
             enum_fields.append(_EnumField(field.name, field.is_repeated, path, values, subfields))
     return tuple(enum_fields)
+
+
+def check_selections(request: Message) -> None:
+    """Raises `InvalidWrite` if a selection, such as a node filter, is present but blank."""
+    for path in iter_blank_fields(request):
+        raise InvalidField(path, "is blank; specify a value, or omit the field")
 
 
 def names_to_ids(message: Any, *, nested: bool = True) -> None:

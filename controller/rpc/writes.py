@@ -15,7 +15,7 @@ from controller.replica.replica import Replica
 from controller.replica.writes import ForwardedWriteResult, LocalWriteResult, WriteCall, WriteContext
 from controller.rpc.admission.severity_checks import ReviewNeeded
 from controller.rpc.admission.table import AdmissionChecker
-from controller.rpc.request_fields import check_enums
+from controller.rpc.request_fields import check_enums, check_selections
 from controller.rpc.template_checks import check_templates
 from controller.sync.autonomy import is_autonomy_restricted
 from federation.errors import AuthorityError, WrongState
@@ -57,6 +57,7 @@ async def write(
         ForwardedStatus: If the master-of-record returned an error.
     """
     check_enums(request)
+    check_selections(request)
     await check_templates(request)
     reply, previewed = create_response(request), False
     reviews: dict[ReviewedRelease, str] = {}

@@ -16,6 +16,7 @@ from souverix.cli.field_errors import PARSE_ERRORS, field_errors
 from souverix.cli.output.document_values import Secret
 from souverix.cli.output.json_yaml import read_document_text, read_documents_text, read_flag_value
 from souverix.client.errors import BadInput
+from souverix.selections import iter_blank_keys
 from souverix.trust.bounded_files import read_bounded
 
 # Controllers reject events larger than 1 MiB, so a file beyond this limit cannot be a valid document.
@@ -230,12 +231,14 @@ def parse_into(document: Any, message: Message, location: str, *, merge: bool = 
         location: The document's origin, used as a prefix in errors.
         merge: Whether to keep the existing fields of a `Struct` message.
     """
+    descriptor: Any = message.DESCRIPTOR
     try:
         if merge and isinstance(message, Struct):
             message.update(document)
         else:
             ParseDict(document, message)
     except PARSE_ERRORS as error:
-        descriptor: Any = message.DESCRIPTOR
         problem = next(field_errors(document, descriptor), str(error))
         raise BadInput(f"{location}: {problem}") from error
+    for path in iter_blank_keys(document, descriptor):
+        raise BadInput(f"{location}: {path} is blank", "specify a value, or remove the field")

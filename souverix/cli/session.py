@@ -122,6 +122,20 @@ class Session:
         self._telemetry.stop()
 
 
+#: The verbs for which a blank selection is harmless, and selects everything.
+_SHOWING_VERBS = frozenset({"describe", "get"})
+
+#: The options that select what a command affects, by the kind of their value and by name.
+_SELECTION_METAVARS = frozenset({"COMMAND", "DOMAIN", "FILTER", "MEMBER", "NODE", "SELECTOR", "TAG", "WAVE"})
+_SELECTION_OPTIONS = frozenset({"--component", "--group", "--purl"})
+
+
+def is_selection(parameter: click.Parameter) -> bool:
+    """Returns whether a parameter selects what its command affects. All positional arguments do."""
+    is_argument = isinstance(parameter, click.Argument)
+    return is_argument or parameter.metavar in _SELECTION_METAVARS or parameter.opts[-1] in _SELECTION_OPTIONS
+
+
 class Verb(StrictCommand):
     """A command that also accepts the global options. Its callback receives the session and the option values."""
 
@@ -140,6 +154,19 @@ class Verb(StrictCommand):
             *self.params,
             *(option for option in shared_options if not (output_type and option.name == "output")),
         ]
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parses `args` into `ctx`. Raises `BadInput` for a blank selection, unless the command only shows data."""
+        if not ctx.resilient_parsing and not (ctx.parent and ctx.parent.info_name in _SHOWING_VERBS):
+            # The raw values are checked, because callbacks merge several options and drop the empty ones.
+            values, _, _ = self.make_parser(ctx).parse_args(list(args))
+            for parameter in filter(is_selection, self.params):
+                value = values.get(str(parameter.name))
+                texts = value if isinstance(value, list | tuple) else [value]
+                if any(isinstance(text, str) and not text.strip() for text in texts):
+                    name = parameter.opts[-1] if isinstance(parameter, click.Option) else "an argument"
+                    raise BadInput(f"{name} is blank; nothing was changed", "specify a value, or omit it")
+        return super().parse_args(ctx, args)
 
     def invoke(self, ctx: click.Context) -> None:
         """Runs the command.

@@ -43,6 +43,7 @@ from controller.rpc.audited_calls import ReadAudit
 from controller.rpc.current_reads import require_current_domains
 from controller.rpc.missed_writes import MissedWrites
 from controller.rpc.paging import paginate, paginate_in_slices, parse_page
+from controller.rpc.request_fields import check_selections
 from controller.rpc.scopes import DomainScope, domain_filter
 from controller.rpc.services import ServicePart
 from controller.rpc.watches import Watch, to_watch_response
@@ -76,6 +77,7 @@ class CommandService(ServicePart):
     ) -> command_pb2.IssueCommandResponse:
         """Issues a command to the target nodes. A retry with the same request ID returns the original command."""
         self._replica.require_leader()
+        check_selections(request)  # Before the targets are resolved, which would report a less helpful error.
         command_id = derive_command_id(caller.principal, request.request_id or secrets.token_hex(16))
         subject = get_command_subject(command_id)
         is_visible = self._replica.authorizer.build_visibility_predicate(caller)

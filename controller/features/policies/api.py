@@ -61,7 +61,7 @@ from controller.replica.node_rules import get_current_freshness, require_node
 from controller.replica.replica import Replica
 from controller.rpc.inheritance import is_inherited, remove_filters
 from controller.rpc.paging import paginate
-from controller.rpc.request_fields import check_enums
+from controller.rpc.request_fields import check_enums, check_selections
 from controller.rpc.resources import ResourceMethods
 from controller.rpc.scopes import DomainScope
 from controller.rpc.watches import build_token_expired_error, to_watch_response
@@ -267,6 +267,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         state, nodes = self._state, self._replica.nodes
         domain, subject = self.kind.parse_name(request.name)
         check_enums(request)
+        check_selections(request)
         self._validate(request.spec)
         check_domain(state, domain)
         preceding = self._preceding_edits(request, domain)

@@ -23,7 +23,7 @@ from controller.fleet.twin.hops import estimate_air_gap_delay_ms
 from controller.readmodel.filter import build_rollout_filter
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import get_current_freshness
-from controller.rpc.request_fields import check_enums
+from controller.rpc.request_fields import check_enums, check_selections
 from controller.rpc.resources import ResourceMethods
 from federation.errors import InvalidField
 from souverix.v1 import job_pb2
@@ -94,6 +94,7 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
         if not request.HasField("spec"):
             raise InvalidField("spec", "is required")
         check_enums(request)
+        check_selections(request)
         self._validate(spec)
         check_domain(state, domain)
         snapshot, rows = await self._select_nodes(domain, spec)

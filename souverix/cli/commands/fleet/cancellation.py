@@ -115,14 +115,13 @@ def print_pending_work(session: Session, pending_work: command_pb2.PendingWork, 
     if not pending_work.items:
         return
     count = len(pending_work.items) + pending_work.omitted_count
-    session.output.warn(
-        f"{format_count(count, 'unfinished command or job', 'unfinished commands and jobs')}: {consequence}"
-    )
+    noun = "command or job" if count == 1 else "commands or jobs"
+    session.output.warn(f"{count} unfinished {noun}; {consequence}")
     next_steps = []
     for item in pending_work.items:
         is_job, short_name = item.name.startswith("domains/"), options.short_name(item.name)
-        noun = "job" if is_job else "command"
-        session.output.note(f"{noun} {short_name}: {options.to_kebab_case(item.action)}, by {item.principal}")
+        kind = "job" if is_job else "command"
+        session.output.note(f"{kind} {short_name}: {options.to_kebab_case(item.action)}, by {item.principal}")
         next_steps.append(
             f"rollout abort --job {short_name}" if is_job else f"command cancel --issuer {shlex.quote(item.principal)}"
         )

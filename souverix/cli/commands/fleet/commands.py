@@ -303,11 +303,11 @@ def apply_desired(session: Session, **option_values: Any) -> None:
 
 
 @group.command("restart")
-@option("--component NAME", "Restart this component. Default: the agent.", default="")
+@option("--component NAME", "Restart this component. Default: the agent.")
 @_override_option
 @_issue_options
 @yes_option
-def restart(session: Session, component: str, **option_values: Any) -> None:
+def restart(session: Session, component: str | None, **option_values: Any) -> None:
     """Restart the agent or a component on nodes.
 
     An agent reports the result after it reconnects. A component is restarted by its updater and must be healthy

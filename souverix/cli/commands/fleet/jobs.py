@@ -25,7 +25,7 @@ from souverix.v1 import command_pb2, job_pb2
 
 def _parse_action(context: click.Context, _: click.Parameter, text: str | None) -> command_pb2.Action | None:
     """Parses an action such as "restart", "restart gateway" or "run-script rotate-logs". Raises BadInput."""
-    name, _separator, argument = (text or "").partition(" ")
+    name, separator, argument = (text or "").partition(" ")
     if name == "run-script" and argument:
         return build_script_action(argument, context.params)
     if context.params["script_parameters"] or context.params["read_only"]:
@@ -33,7 +33,9 @@ def _parse_action(context: click.Context, _: click.Parameter, text: str | None) 
     if text is None:
         return None
     if name == "restart":
-        return command_pb2.Action(restart=command_pb2.Restart(component=argument))
+        if separator and not argument.strip():
+            raise BadInput("the component in --action is blank", "use 'restart COMPONENT', or restart for the agent")
+        return command_pb2.Action(restart=command_pb2.Restart(component=argument or None))
     raise BadInput(f"{text!r} is not a valid action", "use restart, 'restart COMPONENT' or 'run-script NAME'")
 
 

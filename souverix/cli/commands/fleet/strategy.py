@@ -34,7 +34,7 @@ def parse_wave(text: str) -> rollout_pb2.RolloutWave:
     return rollout_pb2.RolloutWave(
         name=match["name"] or "",
         percent=int(match["percent"]) if match["percent"] else None,
-        node_filter=match["filter"],
+        node_filter=match["filter"] or None,
     )
 
 

@@ -115,7 +115,7 @@ BINDINGS.add_set("--member user:alice --member group:noc@corp")
 BINDINGS.add_delete(
     "All members of the binding lose the role. Their unfinished commands and jobs are listed, but not cancelled.",
     after=lambda session, reply: print_pending_work(
-        session, reply.pending_work, "deleting the binding of their issuer does not stop them"
+        session, reply.pending_work, "deleting the binding cancels nothing"
     ),
 )
 add_edit(BINDINGS)

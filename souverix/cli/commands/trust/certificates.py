@@ -127,7 +127,7 @@ def revoke(session: Session, certificates: tuple[x509.Certificate, ...] | None, 
     revocation = reply.revocation
     outcome = f"revoked in {revocation.domain}: {format_revoked(revocation.spec.certificates)}"
     present_write(session, reply, outcome)
-    consequence = "the revocation keeps them from starting on further nodes, but does not stop them where they run"
+    consequence = "the revocation rejects queued deliveries, but does not stop running ones"
     print_pending_work(session, reply.pending_work, consequence)
     warning = format_renewal_warning(revocation)
     if warning:
