@@ -72,7 +72,9 @@ async def report_running_version(
 
 async def create_exemption(root: Controller, number: int, domain: str = "global", purl: str = "") -> Any:
     end = timestamp(wall_clock_ms() + 86_400_000)
-    spec = vex_pb2.ExemptionSpec(vulnerability=f"CVE-2026-{number}", reason="unused", expire_time=end, purl=purl)
+    spec = vex_pb2.ExemptionSpec(
+        vulnerability=f"CVE-2026-{number}", reason="unused", expire_time=end, purl=purl or None
+    )
     return await root.stub.CreateExemption(
         vex_pb2.CreateExemptionRequest(domain=domain, exemption_id=f"e{number}", spec=spec)
     )
