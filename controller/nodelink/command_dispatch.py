@@ -17,6 +17,7 @@ from functools import partial
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.permits import PermitDrafter, awaits_permit
 from controller.fleet.assignment.redundancy_groups import find_blocking_group
+from controller.fleet.commands.cancellations import read_cancellations
 from controller.fleet.commands.deliverer import (
     AcknowledgeAnswer,
     Answered,
@@ -49,6 +50,7 @@ from controller.fleet.commands.messages import (
     get_delivery_key,
     get_delivery_record,
 )
+from controller.fleet.commands.rejections import Rejections
 from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.desired.change_rules import check_levels, get_inherited_freezes
 from controller.fleet.lifecycle.transitions import accepts_command
@@ -114,8 +116,9 @@ class Dispatcher:
         self._effects: list[Effect] = []
         #: The deliveries of the current round that wait only for their node's redundancy group.
         self._permit_requests: list[DeliveryTarget] = []
-        #: Recreated in every round, because it caches replicated state.
+        #: Recreated in every round, because they cache replicated state.
         self._desired_states = DesiredStates(replica.state)
+        self._rejections = Rejections(replica.state)
 
     # Link callbacks.
 
@@ -177,6 +180,7 @@ class Dispatcher:
                     deliverer = await self._new_deliverer(journal, link_ids)
                     await self._replica.delivery_hold.wait()
                 self._desired_states = DesiredStates(self._replica.state)
+                self._rejections = Rejections(self._replica.state)
                 effects: list[Effect] = []
                 for item in self._next_inputs(journal, deliverer):
                     effects += deliverer.step(item, self._clock.now_ms())
@@ -280,6 +284,8 @@ class Dispatcher:
                 yield command_seen
                 if command_seen.cancel_requested:
                     yield CancelSeen(domain, command_id)
+                elif command_seen.cancelled_nodes:
+                    yield CancelSeen(domain, command_id, command_seen.cancelled_nodes)
 
     async def _wait_until(self, due_ms: int | None) -> None:
         if self._inbox or self._changed_commands or self._needs_rebuild:
@@ -300,7 +306,7 @@ class Dispatcher:
     def _find_rejection(self, command: CommandForNodes, node: str) -> str:
         """Returns the reason code why a command must not be sent to a node, or an empty string."""
         lifecycle = LIFECYCLE.read(self._replica.state, command.domain, f"nodes/{node}")
-        return "" if accepts_command(lifecycle, command.action) else "NODE_ISOLATED"
+        return self._rejections.find(command, node) if accepts_command(lifecycle, command.action) else "NODE_ISOLATED"
 
     def _awaits_permit(self, command: CommandForNodes, node: str) -> bool:
         return awaits_permit(self._replica.state, command, node, self._clock.now_ms())
@@ -358,8 +364,8 @@ class Dispatcher:
                 recorded_deliveries[node] = RecordedDelivery(
                     delivery, is_current_incarnation, link_ids.get(delivery.target)
                 )
-        cancel = state.winner(Key(domain, subject, COMMAND_CANCEL))
-        return CommandSeen(command, recorded_deliveries, cancel is not None)
+        cancellations = read_cancellations(state, domain, subject)
+        return CommandSeen(command, recorded_deliveries, cancellations.for_all is not None, cancellations.nodes)
 
     def _load_delivery(self, target: DeliveryTarget) -> tuple[Delivery, Write] | None:
         """Returns a target's delivery and the write that recorded it, or None if there is no record."""

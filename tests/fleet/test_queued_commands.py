@@ -45,7 +45,6 @@ def test_revoking_a_user_names_and_rejects_their_commands_and_jobs(fleet: Fleet,
     stolen, honest = queue(root, "n1", mallory), queue(root, "n1")
     root.ctl("create job zone/erase --action 'run-script erase'", user=mallory)  # Forwarded to the zone.
     fleet.advance(seconds=3)
-    fleet.ctl("--context", mallory, "auth", "renew")
 
     for options in (["--dry-run"], []):
         warning = root.ctl("pki revoke user:mallory --reason stolen", *options).err

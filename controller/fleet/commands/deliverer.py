@@ -91,14 +91,17 @@ class CommandSeen:
     command: CommandForNodes
     recorded: Mapping[str, RecordedDelivery]
     cancel_requested: bool = False
+    #: The nodes whose deliveries were cancelled individually.
+    cancelled_nodes: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
 class CancelSeen:
-    """Input: a client requested the cancellation of a command in a domain."""
+    """Input: a client requested the cancellation of a command in a domain, on `nodes` or else on all targets."""
 
     domain: str
     command_id: str
+    nodes: frozenset[str] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -366,7 +369,9 @@ class Deliverer:
             case CommandSeen():
                 return list(self._on_command_seen(event, now_ms))
             case CancelSeen():
-                for open_delivery in self._by_command.get((event.domain, event.command_id), {}).values():
+                deliveries = self._by_command.get((event.domain, event.command_id), {})
+                for node in deliveries if event.nodes is None else sorted(event.nodes & deliveries.keys()):
+                    open_delivery = deliveries[node]
                     open_delivery.cancel_requested = True
                     open_delivery.grace_until_ms = max(open_delivery.grace_until_ms, now_ms + RESULT_GRACE_MS)
                     self._window.enqueue(open_delivery.delivery.target)
@@ -421,7 +426,7 @@ class Deliverer:
                 lane,
                 record.delivery if record else Delivery(target, update_ms=now_ms),
                 is_recorded=record is not None,
-                cancel_requested=command_seen.cancel_requested,
+                cancel_requested=command_seen.cancel_requested or node in command_seen.cancelled_nodes,
                 grace_until_ms=now_ms + RESULT_GRACE_MS,
                 link_id=record.link_id if record else None,
             )

@@ -129,7 +129,7 @@ async def test_configuration_is_recorded_before_it_is_sent(controller: Controlle
     await agent.handshake()
     document = Struct()
     document.update({"mode": "strict"})
-    override = node_pb2.DesiredState(components={"app": {"configuration": document}})
+    override = node_pb2.DesiredState(components={"app": node_pb2.ComponentSpec(configuration=document)})
     await write_records(controller, "nodes/n1", desired_state=override)
     await agent.receive("desired_state")
     (update,) = baseline(controller).updates

@@ -47,7 +47,7 @@ async def test_agent_enrolls_reports_and_runs_commands(tmp_path: Path) -> None:
         ping = await issue_command(controller, NODE, semantics=AT_MOST_ONCE)
         assert (await wait_for_delivery(controller, ping.name, SUCCEEDED, NODE)).attempts == 1
         assert (await get_command(controller, ping.name)).done
-        override = node_pb2.DesiredState(components={"app": {"configuration": document}})
+        override = node_pb2.DesiredState(components={"app": node_pb2.ComponentSpec(configuration=document)})
         await write_records(controller, f"nodes/{NODE}", desired_state=override)
         await until(lambda: app_state(record(controller, "actual_state")).configuration == document)
         await until(lambda: controller.host.node_links.links.get(NODE).rtt_s is not None)  # type: ignore[union-attr]

@@ -29,7 +29,7 @@ from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.statedir import StateDir, open_database
 from souverix.v1 import connectivity_pb2, node_pb2
-from tests.support.builders.components import app_state
+from tests.support.builders.components import app, app_state
 from tests.support.fakes.memory_controller import ROOT
 from tests.support.fakes.slow_memory_link import SlowMemoryLink
 from tests.unit.controller import agent_controllers
@@ -122,7 +122,7 @@ class SlowLinkHarness:
 
     async def configure(self, node: str, size_bytes: int, cut_every_s: int = 10_000) -> None:
         text = noise(size_bytes, size_bytes)
-        override = node_pb2.DesiredState(components={"app": {"configuration": {"text": text}}})
+        override = node_pb2.DesiredState(components=app(configuration={"text": text}))
         await write_records(self.controller, f"nodes/{node}", desired_state=override)
         await self.until(lambda: self.reported_text(node) == text, cut_every_s)
 
