@@ -58,7 +58,7 @@ from controller.fleet.rollouts.exceptions import get_restrictions
 from controller.fleet.state_view import set_time
 from controller.nodelink.command_results import prepare_result
 from controller.nodelink.incidents import is_isolated
-from controller.nodelink.link import Link
+from controller.nodelink.link import MAX_ID_LENGTH, Link
 from controller.nodelink.links import Links
 from controller.nodelink.permits import PERMITS_PER_COMMIT
 from controller.nodelink.session_states import SessionState
@@ -148,7 +148,7 @@ class Dispatcher:
     def _on_notice(self, link: Link, target: DeliveryTarget, notice: nodelink_pb2.CommandResult) -> None:
         if notice.reason == RUNNING:
             self._enqueue(ScriptStarted(target, notice.timeout.seconds * 1000 + notice.timeout.nanos // 1_000_000))
-        elif notice.reason == INTERRUPTED:
+        elif notice.reason == INTERRUPTED and len(target.command_id) <= MAX_ID_LENGTH:
             link.held_commands -= {target.command_id}
             self._enqueue(Interrupted(target))
 

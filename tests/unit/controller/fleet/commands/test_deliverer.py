@@ -77,8 +77,8 @@ def command(
 
 def numbered(number: int, action: command_pb2.Action = SCRIPT, **fields: Any) -> CommandSeen:
     """Returns the command `cNUMBER` with a lifetime of one day. A lower number is older."""
-    fields = {"action": action, "hlc": ms_to_hlc(NOW_MS) + number, "expire_ms": NOW_MS + 86_400_000} | fields
-    return command_seen(replace(command(command_id=f"c{number}"), **fields))
+    given = replace(command(command_id=f"c{number}"), action=action, hlc=ms_to_hlc(NOW_MS) + number)
+    return command_seen(replace(replace(given, expire_ms=NOW_MS + 86_400_000), **fields))
 
 
 def cancels(effects: list[Effect]) -> list[tuple[CancelCause, bool]]:
