@@ -21,7 +21,6 @@ MAX_TIMEOUT_S: Final = 3_600.0
 
 MAX_PARAMETERS: Final = 32
 MAX_VALUE_BYTES: Final = 4096
-MAX_TIMEOUT_S: Final = 3_600.0
 
 #: The name of the inventory blob that contains a node's serialized `ScriptCatalog`, in a single chunk.
 CATALOG_BLOB_NAME: Final = "scripts"
