@@ -7,8 +7,8 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 from controller.auth.caller import Caller
-from controller.features.rollouts.status import build_rollout_message
 from controller.fleet.commands.cancellations import read_cancellations
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.jobs import Job, read_job
 from controller.fleet.state_view import get_resource_name
 from controller.replica.replica import Replica
@@ -19,6 +19,7 @@ from federation.events.identifiers import Key
 from federation.state.state import FederationState
 from souverix.internal.v1.records_pb2 import IssuerCertificate
 from souverix.v1.command_pb2 import Action, PendingWork
+from souverix.v1.rollout_pb2 import ROLLOUT_STATE_COMPLETED
 
 #: The maximum length of `PendingWork.items`.
 MAX_ITEMS: Final = 100
@@ -62,8 +63,9 @@ def _iter_jobs(state: FederationState) -> Iterator[IssuedWork | None]:
 def _is_unfinished(state: FederationState, job: Job) -> bool:
     if job.decisions.has_abort or job.has_expired(wall_clock_ms()):
         return False
-    status = build_rollout_message(state, job.name)
-    return status is not None and not status.complete
+    owner = job.rollout.owner
+    record = DomainRollout(owner, owner, f"jobs/{job.rollout.name}").key_in(owner).read(state)
+    return record is None or (record.revision, record.state) != (job.revision, ROLLOUT_STATE_COMPLETED)
 
 
 def _iter_commands(state: FederationState) -> Iterator[IssuedWork | None]:
