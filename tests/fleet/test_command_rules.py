@@ -69,6 +69,21 @@ def test_the_lifetime_limits_only_the_start_and_a_script_blocks_no_ping(
     assert (get_status(fleet, names[1]), list_runs(scripts)) == ("SUCCEEDED", ["dump", "upload"])
 
 
+def test_a_running_script_keeps_its_groups_permit_after_its_lifetime(fleet: Fleet, scripts: SimulatedScripts) -> None:
+    fleet.root.ctl("set domain global --redundancy-label pair --yes")
+    for node in ("n1", "n2"):
+        scripts.add(node, "work", Behaviour(duration_s=150))
+        fleet.add_node(node, settings=scripts.allow(node))
+        fleet.root.ctl("label node", node, "pair=oslo")
+    run(fleet, "work", "--ttl=10s")
+    fleet.advance(seconds=5)
+    fleet.root.ctl("command run-script n2 --script work --ttl=1h")
+    fleet.advance(seconds=140)
+    assert [script_run.node for script_run in scripts.runs] == ["n1"]
+    fleet.advance(seconds=45)
+    assert [script_run.node for script_run in scripts.runs] == ["n1", "n2"]
+
+
 def test_a_script_that_takes_the_host_down_is_repeated_once(fleet: Fleet, scripts: SimulatedScripts) -> None:
     node = add_node(fleet, scripts, reboot=100)
     name = run(fleet, "reboot", "--ttl=1h")

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
 from controller.features.attention.state_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
-from controller.fleet.commands.messages import get_delivery_record
+from controller.fleet.commands.messages import changes_node, get_delivery_record
 from controller.fleet.state_view import StateView, committed_state, get_authority_table, optional_ms, summarize_names
-from federation.events.aspects import DELIVERY
+from federation.events.aspects import COMMAND, DELIVERY
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
@@ -37,6 +37,9 @@ SEVERITIES: Final = {
     command_pb2.DELIVERY_STATE_REJECTED: Severity.LOW,
 }
 
+#: For a read-only command, an unknown outcome only means that the node has not answered.
+READ_ONLY_SEVERITIES: Final = SEVERITIES | {command_pb2.DELIVERY_STATE_INDETERMINATE: Severity.LOW}
+
 #: Maximum number of nodes listed in a message.
 MAX_LISTED_NODES = 3
 
@@ -47,6 +50,7 @@ class _FailedDeliveries:
 
     first_ms: int
     last_ms: int
+    severities: Mapping[command_pb2.DeliveryState, Severity]
     nodes: dict[str, command_pb2.DeliveryState] = field(default_factory=dict)
     sorted_nodes: list[str] = field(default_factory=list)
     counts: Counter[command_pb2.DeliveryState] = field(default_factory=Counter)
@@ -109,14 +113,14 @@ class CommandFailureTracker(Tracker):
         counts = +failures.counts
         states = ", ".join(
             f"{counts[state]} {enum_name(command_pb2.DeliveryState.DESCRIPTOR, state)}"
-            for state in sorted(counts, key=lambda state: (-SEVERITIES[state], state))
+            for state in sorted(counts, key=lambda state: (-failures.severities[state], state))
         )
         domain, _, command_id = command.split("/")
         condition = Condition(
             COMMAND_UNSUCCESSFUL,
             domain,
             f"commands/{command_id}",
-            max(SEVERITIES[state] for state in counts),
+            max(failures.severities[state] for state in counts),
             failures.first_ms,
             f"{states}; affected nodes: {summarize_names(failures.sorted_nodes, MAX_LISTED_NODES)}",
             f"souverixctl describe command {command_id}",
@@ -132,7 +136,11 @@ class CommandFailureTracker(Tracker):
         node, delivery = source.removeprefix(f"{command}/"), write.body()
         if delivery.state in SEVERITIES:
             ended_ms = optional_ms(delivery, "update_time") or hlc_to_ms(write.hlc)
-            failures = self._failures.setdefault(command, _FailedDeliveries(ended_ms, ended_ms))
+            if command not in self._failures:
+                record = COMMAND.read(self.state_view, domain, command.partition("/")[2])
+                severities = SEVERITIES if record is None or changes_node(record.action) else READ_ONLY_SEVERITIES
+                self._failures[command] = _FailedDeliveries(ended_ms, ended_ms, severities)
+            failures = self._failures[command]
             failures.add(node, delivery.state)
             failures.first_ms = min(failures.first_ms, ended_ms)
             failures.last_ms = max(failures.last_ms, ended_ms)

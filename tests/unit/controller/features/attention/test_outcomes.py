@@ -6,7 +6,8 @@ from controller.features.attention.conditions import CheckResult
 from controller.features.attention.sources import SourceEvaluator
 from controller.fleet.attention.rules import AttentionLimits, Severity
 from controller.fleet.state_view import timestamp
-from federation.events.aspects import DELIVERY
+from federation.events.aspects import COMMAND, DELIVERY
+from souverix.internal.v1.records_pb2 import CommandRecord
 from souverix.v1 import command_pb2
 from tests.support.fakes.memory_controller import ROOT, START_MS, root_controller
 
@@ -26,6 +27,10 @@ class Command:
         self._sources = SourceEvaluator(
             self._root.state, lambda *_: [], AttentionLimits(), ROOT, count_nodes=lambda _: 0
         )
+
+    def issue(self, action: command_pb2.Action) -> None:
+        record = CommandRecord(command_id="c1", action=action, nodes=["n1"])
+        self._root.submit(lambda p: p.write(ROOT, "commands/c1", COMMAND, record, principal="x"))
 
     def deliver(self, node: str, state: command_pb2.DeliveryState, ended_ms: int = NOW_MS) -> None:
         """Records an outcome. With `ended_ms` 0, it states no time."""
@@ -55,6 +60,13 @@ def test_command_that_failed_on_several_nodes_raises_one_condition() -> None:
     assert found.since_ms == NOW_MS - 3
     assert found.message == "1 INDETERMINATE, 4 FAILED; affected nodes: n0, n1, n2 and 2 more"
     assert result.requeue_at_ms == END_MS
+
+
+def test_an_unanswered_ping_is_not_severe() -> None:
+    command = Command()
+    command.issue(command_pb2.Action(ping={}))
+    command.deliver("n1", INDETERMINATE)
+    assert command.check().conditions[0].severity is Severity.LOW
 
 
 def test_failed_command_is_reported_temporarily() -> None:
