@@ -164,3 +164,13 @@ def test_a_scheduled_node_runs_several_commands_in_one_connection(fleet: Fleet, 
     assert list_runs(scripts) == []
     fleet.advance(seconds=60)
     assert ({get_status(fleet, name) for name in names}, list_runs(scripts)) == ({"SUCCEEDED"}, [*"abc"])
+
+
+def test_a_job_starts_on_no_node_after_its_deadline(fleet: Fleet, scripts: SimulatedScripts) -> None:
+    add_node(fleet, scripts, slow=20, quick=1)
+    run(fleet, "slow")
+    fleet.root.ctl("create job global/late --ttl 10s --yes --action 'run-script quick'")
+    fleet.advance(seconds=30)
+
+    assert list_runs(scripts) == ["slow"]
+    assert "1 EXPIRED" in fleet.root.ctl("get commands").out

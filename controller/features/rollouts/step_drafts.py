@@ -123,7 +123,7 @@ def start_job_steps(
         target_count=len(nodes),
         semantics=command_pb2.DELIVERY_SEMANTICS_AT_LEAST_ONCE,
         issue_time=timestamp(now_ms),
-        expire_time=timestamp(now_ms + min(ttl_ms, MAX_TTL_S * 1000)),
+        expire_time=timestamp(min(now_ms + min(ttl_ms, MAX_TTL_S * 1000), job.expire_ms)),
         issuing_controller=controller,
         reason=job.name,
         job=job.name,
