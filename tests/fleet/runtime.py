@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import json
 import logging
+import shutil
 import time
 import tomllib
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
@@ -125,6 +126,22 @@ class Host(Machine):
         daemon, self._daemon = self._daemon, None
         if daemon is not None:
             Clock.running().run(_terminate(daemon, self.on_sigterm))
+
+    def kill(self) -> None:
+        """Ends the daemon at once, as SIGKILL does: it sends nothing more, and writes nothing more to `data_dir`."""
+        daemon, self._daemon = self._daemon, None
+        if daemon is None:
+            return
+        frozen_dir = shutil.copytree(self.data_dir, self.directory / "frozen")
+        peers = set(self.calls.values()) - self.unreachable
+        for peer in peers:
+            self.disconnect(peer)
+        daemon.cancel()
+        Clock.running().run(asyncio.wait([daemon]))
+        for peer in peers:
+            self.reconnect(peer)
+        shutil.rmtree(self.data_dir)
+        frozen_dir.rename(self.data_dir)
 
     @property
     def is_running(self) -> bool:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.fleet.fleet import Fleet
+from tests.fleet.ground_truth.commands.history import run_command_history
+from tests.fleet.ground_truth.commands.world import CommandWorld
 from tests.fleet.ground_truth.history import run_history, run_theft_history
 from tests.fleet.ground_truth.world import World
 
@@ -22,3 +24,7 @@ def test_every_claim_is_true(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, seed
 
 def test_a_theft_is_contained(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     run_theft_history(World(fleet, monkeypatch), seed)
+
+
+def test_commands_follow_the_rules(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    run_command_history(CommandWorld(fleet, monkeypatch), seed)

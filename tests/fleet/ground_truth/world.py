@@ -109,10 +109,10 @@ class World:
         """Records the present state of all hosts and links."""
         for node_id, node in self.nodes.items():
             application = self._applications[node_id]
-            state = NodeState(_get_reached(node), application.is_healthy, application.version, application.load)
+            state = NodeState(get_reached(node), application.is_healthy, application.version, application.load)
             self.truth.record_node(node_id, state)
         running = {domain for domain, host in self.controllers.items() if host.is_running}
-        links = [link for link in PARENTS.items() if _get_reached(self.controllers[link[0]])]
+        links = [link for link in PARENTS.items() if get_reached(self.controllers[link[0]])]
         self.truth.record_network(running, links)
 
     def advance(self, seconds: float) -> None:
@@ -171,7 +171,7 @@ class World:
         if parent.is_running:
             output = parent.ctl(f"set authority {domain} --sync {mode}", code=None)
             assert output.code != ExitCode.USAGE, output.err
-        if mode == "continuous" and _get_reached(controller):
+        if mode == "continuous" and get_reached(controller):
             # A controller in manual mode learns its new mode only in a sync.
             self.record_truth()
             controller.ctl("federation sync-now --wait-timeout 5s", code=None)
@@ -422,7 +422,7 @@ class World:
                 self.rebuild(domain)
         for controller in self.controllers.values():
             # For example, a node was enrolled at its new controller before its move had arrived there.
-            for item in _list_attention_items(controller, "describe conflict"):
+            for item in list_attention_items(controller, "describe conflict"):
                 if item["domain"] == controller.name:
                     conflict = item["nextStep"].split()[-1]
                     controller.ctl("set conflict", conflict, "--winner=global-control", code=None)
@@ -437,12 +437,12 @@ class World:
             # A child that was rebuilt after the backup needs an explicit decision.
             admissions = [
                 f"--admit={item['resource'].rpartition('/')[2]}"
-                for item in _list_attention_items(controller, "confirm-membership --admit")
+                for item in list_attention_items(controller, "confirm-membership --admit")
             ]
             controller.confirm_membership(*admissions, code=None)
 
     def _check_nothing_is_unknown(self) -> None:
-        homes = {node_id: _get_reached(node) for node_id, node in self.nodes.items()}
+        homes = {node_id: get_reached(node) for node_id, node in self.nodes.items()}
         for observer, domains in {
             "global": ("global", "region", "zone-a", "zone-b"),
             "region": ("global", "region", "zone-a"),
@@ -458,7 +458,7 @@ class World:
         return str(self._last_version)
 
 
-def _list_attention_items(controller: Controller, next_step: str) -> list[dict[str, str]]:
+def list_attention_items(controller: Controller, next_step: str) -> list[dict[str, str]]:
     """Returns the attention items whose suggested command contains `next_step`."""
     listed = controller.ctl("get attention -o json", code=None)
     items = [] if listed.code else listed.json.get("items", [])
@@ -466,10 +466,10 @@ def _list_attention_items(controller: Controller, next_step: str) -> list[dict[s
 
 
 def _list_flagged_domains(controller: Controller, next_step: str) -> list[str]:
-    return [item["domain"] for item in _list_attention_items(controller, next_step)]
+    return [item["domain"] for item in list_attention_items(controller, next_step)]
 
 
-def _get_reached(host: Host) -> str:
+def get_reached(host: Host) -> str:
     """Returns the name of a host's upstream if both run and the network connects them, or "" otherwise."""
     upstream = host.upstream
     if upstream is not None and host.routes:
