@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from contextlib import aclosing
 from datetime import UTC, datetime
 from pathlib import Path
@@ -31,17 +31,23 @@ __all__ = ["blocked_batch", "root"]
 VALUE = event_log_pb2.LogEventValue.DESCRIPTOR
 
 
-def find_credential_fields(message: Any, visited: set[object]) -> Iterator[str]:
-    """Yields the nested fields that are binary, or are strings with a name that suggests a credential."""
+def find_credential_fields(message: Any, visited: set[object], withheld: Container[str] = ()) -> Iterator[str]:
+    """Yields the nested fields that are binary, or are strings with a name that suggests a credential.
+
+    The fields in `withheld` are skipped, because an event never has them.
+    """
     visited.add(message)
     for field in message.fields:
+        if field.name in withheld:
+            continue
         is_suspect = re.search("secret|token|key|password|certificate|cipher|pem$", field.name)
         if field.type == FieldDescriptor.TYPE_BYTES or (
             field.type == FieldDescriptor.TYPE_STRING and is_suspect and not message.GetOptions().map_entry
         ):
             yield field.full_name
         if field.message_type is not None and field.message_type not in visited:
-            yield from find_credential_fields(field.message_type, visited)
+            withheld_names = field.GetOptions().Extensions[options_pb2.withheld]
+            yield from find_credential_fields(field.message_type, visited, withheld_names)
 
 
 def test_schema_of_an_event_has_no_field_for_a_credential() -> None:
