@@ -31,14 +31,14 @@ __all__ = ["blocked_batch", "root"]
 VALUE = event_log_pb2.LogEventValue.DESCRIPTOR
 
 
-def find_credential_fields(message: Any, visited: set[object], withheld: Container[str] = ()) -> Iterator[str]:
+def find_credential_fields(message: Any, visited: set[object], omitted: Container[str] = ()) -> Iterator[str]:
     """Yields the nested fields that are binary, or are strings with a name that suggests a credential.
 
-    The fields in `withheld` are skipped, because an event never has them.
+    The fields of `message` that are in `omitted` are skipped.
     """
     visited.add(message)
     for field in message.fields:
-        if field.name in withheld:
+        if field.name in omitted:
             continue
         is_suspect = re.search("secret|token|key|password|certificate|cipher|pem$", field.name)
         if field.type == FieldDescriptor.TYPE_BYTES or (
@@ -46,8 +46,15 @@ def find_credential_fields(message: Any, visited: set[object], withheld: Contain
         ):
             yield field.full_name
         if field.message_type is not None and field.message_type not in visited:
-            withheld_names = field.GetOptions().Extensions[options_pb2.withheld]
-            yield from find_credential_fields(field.message_type, visited, withheld_names)
+            omitted_names = list_omitted_fields(field) if message is VALUE else ()
+            yield from find_credential_fields(field.message_type, visited, omitted_names)
+
+
+def list_omitted_fields(value_field: Any) -> set[str]:
+    """Returns the fields that an event's public value never has, because they are withheld or not stored."""
+    stored_names = set(ASPECTS[value_field.name].message.DESCRIPTOR.fields_by_name)
+    withheld_names = set(value_field.GetOptions().Extensions[options_pb2.withheld])
+    return set(value_field.message_type.fields_by_name) - (stored_names - withheld_names)
 
 
 def test_schema_of_an_event_has_no_field_for_a_credential() -> None:
