@@ -1,19 +1,28 @@
-"""The ground-truth test finds each way of inferring a status without evidence, and of trusting a thief."""
+"""The ground-truth test finds each way of inferring a status without evidence, of trusting a thief, and of breaking a
+rule of command delivery.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from unittest import mock
 
 import pytest
 
 from controller.fleet.assignment.states import StepObservation
 from federation.state.state import FederationState
+from souverix.agent.v1.nodelink_pb2 import CancelFrame
+from souverix.command_lanes import Lane
+from souverix.command_reasons import RUNNING
+from souverix.node.storage.ledger import Ledger, LedgerEntry, LedgerTrigger
+from souverix.node.work.commands import Commands
 from tests.fleet.fleet import Fleet
 from tests.fleet.ground_truth.claims import FalseClaim
+from tests.fleet.ground_truth.commands.history import run_command_history
+from tests.fleet.ground_truth.commands.world import CommandWorld
 from tests.fleet.ground_truth.history import run_history, run_theft_history
 from tests.fleet.ground_truth.world import World
 from tests.fleet.runtime import simulated_hosts
@@ -22,6 +31,8 @@ from tests.fleet.runtime import simulated_hosts
 SEEDS_PER_BUG = 30
 
 AUTHENTICATOR = "controller.auth.client_identity.CertificateAuthenticator"
+DELIVERER = "controller.fleet.commands.deliverer"
+REJECTIONS = "controller.fleet.commands.rejections"
 RECORDER = "controller.nodelink.connectivity.ConnectivityRecorder"
 
 
@@ -32,7 +43,22 @@ class PlantedBug(NamedTuple):
     claim_pattern: str
     #: The seed that found the bug last. Starting there only saves time.
     first_seed: int
-    history: Callable[[World, int], None] = run_history
+    history: Callable[[Any, int], None] = run_history
+    create_world: Callable[[Fleet, pytest.MonkeyPatch], object] = World
+
+
+def break_command_rule(replacements: dict[str, object], claim_pattern: str, first_seed: int) -> PlantedBug:
+    return PlantedBug(replacements, claim_pattern, first_seed, run_command_history, CommandWorld)
+
+
+def cancel_unless_started(commands: Commands, frame: CancelFrame, cancel: Any = Commands.cancel) -> None:
+    notice = commands.get_result(frame.command_id)
+    if notice is None or notice.reason != RUNNING:
+        cancel(commands, frame)
+
+
+def repeat_without_limit(ledger: Ledger, entry: LedgerEntry) -> None:
+    ledger._transition(entry, LedgerTrigger.REPEAT, result=None)  # noqa: SLF001
 
 
 def find_last_arrival_ms(state: FederationState, controller: str, *_: object, **__: object) -> int:
@@ -86,6 +112,41 @@ BUGS = {
     "stolen-ca-issues-users": PlantedBug(
         {f"{AUTHENTICATOR}._reject_downstream_user": lambda *_: None}, "theft", 3, run_theft_history
     ),
+    # Rule 1: the state says what happened.
+    "reverted-ledger-is-trusted": break_command_rule(
+        {"controller.fleet.commands.delivery.Delivery.may_have_started_elsewhere": lambda *_: False}, "never ran", 4
+    ),
+    "lifetime-ends-a-running-command": break_command_rule(
+        {f"{DELIVERER}._OpenDelivery.get_overdue_ms": lambda delivery: delivery.command.expire_ms}, "running", 1
+    ),
+    "command-needs-no-permit": break_command_rule(
+        {"controller.nodelink.command_dispatch.awaits_permit": lambda *_: False}, "permit", 0
+    ),
+    # Rule 2: a command starts within its lifetime, and is repeated at most once.
+    "interrupted-command-repeats-forever": break_command_rule(
+        {"souverix.node.storage.ledger.Ledger.repeat": repeat_without_limit}, "repeated: more than once", 0
+    ),
+    "at-most-once-is-resent": break_command_rule(
+        {f"{DELIVERER}._OpenDelivery.is_resendable": property(lambda delivery: not delivery.cancel_requested)},
+        "repeated: at-most-once",
+        4,
+    ),
+    # Rule 3: changes start oldest first, and delay nothing else.
+    "commands-are-ordered-by-id": break_command_rule(
+        {f"{DELIVERER}._get_order": lambda delivery: delivery.command.command_id}, "order", 1
+    ),
+    "read-only-commands-wait-in-line": break_command_rule(
+        {f"{DELIVERER}.get_lane": lambda _: Lane.CHANGE}, "blocked", 2
+    ),
+    # Rule 4: cancelling stops a script.
+    "cancellation-spares-running-scripts": break_command_rule(
+        {"souverix.node.work.commands.Commands.cancel": cancel_unless_started}, "cancelled", 1
+    ),
+    # Rule 5: a queued command does not outlive its reason.
+    "revoked-issuer-is-obeyed": break_command_rule(
+        {f"{REJECTIONS}.is_revoked": lambda *_: False}, "revoked issuer", 12
+    ),
+    "replaced-node-inherits-commands": break_command_rule({f"{REJECTIONS}.AGENT_KEY_REPLACED": ""}, "replaced key", 4),
 }
 
 
@@ -97,20 +158,20 @@ def test_a_history_exposes_the_bug(name: str, tmp_path: Path, monkeypatch: pytes
     for target, replacement in bug.replacements.items():
         monkeypatch.setattr(target, replacement)
     for seed in range(bug.first_seed, bug.first_seed + SEEDS_PER_BUG):
-        false_claim = find_false_claim(bug.history, tmp_path / str(seed), seed)
+        false_claim = find_false_claim(bug, tmp_path / str(seed), seed)
         if re.match(bug.claim_pattern, false_claim):
             print(f"{name}: found by seed {seed}: {false_claim}")
             return
     pytest.fail(f"none of {SEEDS_PER_BUG} histories exposed the bug")
 
 
-def find_false_claim(history: Callable[[World, int], None], directory: Path, seed: int) -> str:
+def find_false_claim(bug: PlantedBug, directory: Path, seed: int) -> str:
     """Runs a history in a new fleet, and returns its first false claim, or "" if there is none."""
     directory.mkdir()
     with pytest.MonkeyPatch.context() as patch, simulated_hosts(patch) as clock, Fleet(directory, clock) as fleet:
         fleet.init()
         try:
-            history(World(fleet, patch), seed)
+            bug.history(bug.create_world(fleet, patch), seed)
         except FalseClaim as error:
             return str(error).splitlines()[0]
     return ""
