@@ -77,8 +77,8 @@ class _Source:
         return DeclaredScript(name=name, declaration=declaration, version=self.release.version if self.release else "")
 
     def _check_file(self, file: Path) -> None:
-        if self.release and self.release.problem:
-            raise ValueError(self.release.problem)
+        if self.release and (problem := self.release.find_problem()):
+            raise ValueError(problem)
         check_protected(file, self.untrusted_directories)
         if not file.is_file():
             raise ValueError(f"{file} is not a regular file")
@@ -175,7 +175,9 @@ class ScriptSources:
             yield _Source(directory=Path(directory), untrusted_directories=policy_directories | agent_directories)
         if not settings.scripts.allow_releases:
             return
-        for name in sorted({*settings.components, *settings.applications.list_added()}):
+        # Applications are inspected and verified only while the owner allows them.
+        applications = settings.applications.list_added() if settings.applications.updaters else ()
+        for name in sorted({*settings.components, *applications}):
             if release := read_release_scripts(self._work_dir / COMPONENTS_DIRECTORY / name):
                 yield _Source(
                     directory=Path(release.directory, SCRIPTS_DIRECTORY),

@@ -179,7 +179,10 @@ class Component:
             if not self._agent_files.exists():  # The node was wiped.
                 self._erase()
                 return DISK_RETRY_S
+            pins_versions = self._gate.pins_versions
             inputs_changed = self._reload_target() | self._gate.refresh()
+            if self._gate.pins_versions != pins_versions:
+                self._publish_scripts()
             if not self._restore_secrets():
                 return CHECK_INTERVAL_S
             if self._monotonic_s() >= self._next_step_s or (inputs_changed and not self._is_changing):
@@ -610,7 +613,7 @@ class Component:
                 problem = f"release {release.version} is corrupt, or was not installed from an artifact"
             elif self._gate.is_pinned and grade not in (VerificationGrade.SIGNATURE, VerificationGrade.STATEMENT):
                 problem = f"release {release.version} is not verified against the node's pinned signers"
-            release = replace(release, problem=problem)
+            release = replace(release, problem=problem, pins_versions=self._gate.pins_versions)
         try:
             with self._reserve.borrow():
                 write_release_scripts(self._work_path, release)

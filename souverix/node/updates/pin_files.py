@@ -19,6 +19,15 @@ def pins_file_path(settings_file: Path) -> Path:
     return settings_file.with_suffix(".pins.toml")
 
 
+def get_pins_version(file: Path) -> str:
+    """Returns a string that changes when the pins file is created, modified, replaced or deleted."""
+    try:
+        file_stat = file.stat()
+    except OSError as error:
+        return f"errno {error.errno}"
+    return f"{file_stat.st_ino}/{file_stat.st_ctime_ns}"
+
+
 def find_unsafe_permissions(file: Path, uid: int = 0) -> str:
     """Describes how anyone except root and `uid` could modify or remove a file, or returns "". Raises OSError."""
     resolved_path = file.resolve()

@@ -14,6 +14,7 @@ from typing import Final
 
 from souverix.files import write_durably
 from souverix.node.updates.file_list import read_digests
+from souverix.node.updates.pin_files import get_pins_version
 from souverix.node.updates.records import Measurement
 from souverix.node.updates.updater import CallResult
 from souverix.settings.stored import from_stored_table
@@ -39,6 +40,15 @@ class ReleaseScripts:
     config_file: str = ""
     #: Why the scripts must not run. Empty if they may.
     problem: str = ""
+    #: The version of the pins file for which `problem` was determined, by path.
+    pins_versions: dict[str, str] = field(default_factory=dict)
+
+    def find_problem(self) -> str:
+        """Returns why the scripts must not run now, or an empty string if they may."""
+        # The updater service can be busy with another update for hours, and a removed signer must not wait for that.
+        if any(get_pins_version(Path(file)) != version for file, version in self.pins_versions.items()):
+            return f"the node's pinned signers have changed, and release {self.version} is not verified again yet"
+        return self.problem
 
 
 def find_release_scripts(inspection: CallResult, measurement: Measurement) -> ReleaseScripts | None:

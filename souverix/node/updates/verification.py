@@ -32,6 +32,7 @@ from souverix.node.updates.pin_files import (
     VERIFICATION_DIRECTORY,
     encode_rotations,
     find_unsafe_permissions,
+    get_pins_version,
     parse_rotations,
 )
 from souverix.node.updates.records import (
@@ -132,6 +133,8 @@ class ReleaseGate:
         #: The latest rejection, cleared when a release is accepted.
         self.rejection: ReleaseRejection | None = last_verification.refusal if last_verification else None
         self._versions: object = None
+        #: The version of the pins file that was last loaded, by path. Empty if no pins file is configured.
+        self.pins_versions: dict[str, str] = {}
         #: When to retry after a verifier failure.
         self._retry_s = math.inf
         #: The input digest of the last already-installed target that was verified.
@@ -144,6 +147,8 @@ class ReleaseGate:
 
     def refresh(self) -> bool:
         """Reloads the pinned signers if their files have changed. Returns whether the signers changed."""
+        if self._pins_file is not None:
+            self.pins_versions = {str(self._pins_file): get_pins_version(self._pins_file)}
         previous_pins, versions = self._pins, self._file_versions()
         if versions != self._versions or time.monotonic() > self._retry_s:
             self._versions, self._retry_s = versions, math.inf

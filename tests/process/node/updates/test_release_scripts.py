@@ -33,8 +33,9 @@ def publish(node: Node, version: str, *, check: str = "true") -> Target:
     return node.release(version, content.getvalue())
 
 
-def get_sources(node: Node, *, allow_releases: bool = True) -> ScriptSources:
-    applications, scripts = ApplicationSettings(directory=str(node.apps)), ScriptSettings(allow_releases=allow_releases)
+def get_sources(node: Node, *, allow_releases: bool = True, updaters: tuple[str, ...] = ("files",)) -> ScriptSources:
+    applications = ApplicationSettings(updaters=updaters, directory=str(node.apps))
+    scripts = ScriptSettings(allow_releases=allow_releases)
     return ScriptSources(UpdaterServiceSettings(applications=applications, scripts=scripts), node.path / "service")
 
 
@@ -77,6 +78,8 @@ def test_the_owner_must_allow_releases(node: Node) -> None:
     node.follow(publish(node, "1"))
     with pytest.raises(CommandRejected, match=r"set scripts\.allow_releases"):
         prepare(node, allow_releases=False)
+    # The service no longer inspects or verifies applications once the owner has disabled them.
+    assert get_sources(node, updaters=()).list_scripts() == Reply()
 
 
 def test_changed_and_added_files_do_not_run(node: Node) -> None:
@@ -103,6 +106,19 @@ def test_scripts_stop_running_when_their_signer_is_no_longer_pinned(node: Node) 
     inspect(node)
     with pytest.raises(CommandRejected, match="not verified against the node's pinned signers"):
         prepare(node)
+
+
+@pytest.mark.parametrize("was_pinned", [False, True])
+def test_new_pins_apply_to_scripts_even_if_the_service_is_busy(node: Node, was_pinned: bool) -> None:
+    if was_pinned:
+        node.pins_file.write_text(pins_text(Signer("former").pinned("*"), OWNER.pinned("*")))
+    node.follow(publish(node, "1"))
+    (replacement := node.path / "new.toml").write_text(pins_text(OWNER.pinned("*")))
+    replacement.replace(node.pins_file)
+    with pytest.raises(CommandRejected, match="pinned signers have changed"):
+        prepare(node)
+    node.step()
+    assert prepare(node)
 
 
 def test_the_agent_cannot_claim_that_an_unsigned_release_is_verified(node: Node) -> None:
