@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import MISSING, fields, is_dataclass
 from enum import StrEnum
 from functools import cache
@@ -123,7 +124,8 @@ def _validate_value(type_hint: Any, value: Any, prefix: str, default: object = M
             for name, item in value.items()
         }
     elif (kind, type(value)) in ((float, int), (Path, str)) or (issubclass(kind, StrEnum) and value in tuple(kind)):
-        value = kind(value)
+        with suppress(OverflowError):  # An integer that no float can represent is rejected below.
+            value = kind(value)
     elif COERCE_TO_STRING in rules and isinstance(value, int):
         value = json.dumps(value)
     if not isinstance(value, kind) or (isinstance(value, bool) and kind is not bool):

@@ -85,6 +85,7 @@ def test_a_name_selects_only_a_declared_script(tmp_path: Path, name: str) -> Non
         ("#" * 9000, "larger than 8192 bytes"),
         ("description = 'a'\nreadonly = true", "unknown setting readonly"),
         ("description = 'a'\ntimeout_s = 3601", "at most 3600"),
+        (f"description = 'a'\ntimeout_s = {10**400}", "must be a number"),
         ("description = 'a'\nparameters.Name = {}", "lower-case letters"),
         ("description = 'a'\nparameters.a.type = 'list'", "one of string, integer, boolean, choice"),
         ("description = 'a'\nparameters.a.type = 'choice'", "and choices, or neither"),
