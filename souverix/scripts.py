@@ -21,6 +21,11 @@ MAX_TIMEOUT_S: Final = 3_600.0
 
 MAX_PARAMETERS: Final = 32
 MAX_VALUE_BYTES: Final = 4096
+MAX_CHOICES: Final = 64
+
+#: The most scripts, and the most problems, that a catalogue lists.
+MAX_SCRIPTS: Final = 128
+MAX_PROBLEMS: Final = 16
 
 #: The name of the inventory blob that contains a node's serialized `ScriptCatalog`, in a single chunk.
 CATALOG_BLOB_NAME: Final = "scripts"

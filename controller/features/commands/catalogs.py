@@ -15,7 +15,16 @@ from federation.errors import NotFound
 from federation.events.aspects import INVENTORY
 from federation.events.invalid_values import remove_invalid
 from federation.state.data_policy import BLOBS, restricting_domain
-from souverix.scripts import CATALOG_BLOB_NAME, MAX_PARAMETERS, PARAMETER_NAME, SCRIPT_NAME
+from souverix.scripts import (
+    CATALOG_BLOB_NAME,
+    MAX_CHOICES,
+    MAX_PARAMETERS,
+    MAX_PROBLEMS,
+    MAX_SCRIPTS,
+    MAX_TIMEOUT_S,
+    PARAMETER_NAME,
+    SCRIPT_NAME,
+)
 from souverix.v1 import command_pb2, script_pb2
 
 
@@ -61,10 +70,12 @@ def parse_catalog(content: bytes) -> script_pb2.ScriptCatalog:
     except DecodeError:
         return script_pb2.ScriptCatalog(problems=["the node reported a malformed catalogue"])
     reported.DiscardUnknownFields()
-    scripts = {script.name: script for script in reported.scripts if _is_valid(script)}
-    catalog = script_pb2.ScriptCatalog(scripts=[scripts[name] for name in sorted(scripts)], problems=reported.problems)
+    scripts = {script.name: script for script in reported.scripts[:MAX_SCRIPTS] if _is_valid(script)}
+    catalog = script_pb2.ScriptCatalog(
+        scripts=[scripts[name] for name in sorted(scripts)], problems=reported.problems[:MAX_PROBLEMS]
+    )
     if omitted_count := len(reported.scripts) - len(scripts):
-        catalog.problems.append(f"invalid or duplicate scripts in the node's catalogue: {omitted_count}")
+        catalog.problems.append(f"invalid, duplicate or excess scripts in the node's catalogue: {omitted_count}")
     remove_invalid(catalog)
     return catalog
 
@@ -73,6 +84,8 @@ def _is_valid(script: script_pb2.Script) -> bool:
     names = [parameter.name for parameter in script.parameters]
     return (
         SCRIPT_NAME.fullmatch(script.name) is not None
+        and 0 <= script.timeout.seconds <= MAX_TIMEOUT_S
+        and all(len(parameter.choices) <= MAX_CHOICES for parameter in script.parameters)
         and len(set(names)) == len(names) <= MAX_PARAMETERS
         and all(map(PARAMETER_NAME.fullmatch, names))
     )

@@ -10,7 +10,7 @@ from enum import StrEnum
 from typing import Annotated, Final
 
 from souverix.formatting import quote_truncated
-from souverix.scripts import MAX_PARAMETERS, MAX_TIMEOUT_S, MAX_VALUE_BYTES, PARAMETER_NAME
+from souverix.scripts import MAX_CHOICES, MAX_PARAMETERS, MAX_TIMEOUT_S, MAX_VALUE_BYTES, PARAMETER_NAME
 from souverix.settings.declaration import COERCE_TO_STRING, Rule, above_zero, from_table, max_entries
 
 MAX_DECLARATION_BYTES: Final = 8 * 1024
@@ -51,7 +51,7 @@ class Parameter:
     description: _Description = ""
     #: If None, the parameter is required.
     default: Annotated[str, COERCE_TO_STRING] | None = None
-    choices: Annotated[tuple[_Choice, ...], max_entries(64)] = ()
+    choices: Annotated[tuple[_Choice, ...], max_entries(MAX_CHOICES)] = ()
 
     def check(self, value: str, subject: str) -> None:
         """Raises ValueError, with a message about `subject`, unless `value` is valid for this parameter."""

@@ -19,12 +19,8 @@ from souverix.node.scripts.permissions import check_protected
 from souverix.node.scripts.protocol import DeclaredScript, Invocation, Reply, Request
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, UpdaterServiceSettings
 from souverix.node.updates.release_scripts import SCRIPTS_DIRECTORY, ReleaseScripts, read_release_scripts
-from souverix.scripts import SCRIPT_NAME
+from souverix.scripts import MAX_PROBLEMS, MAX_SCRIPTS, SCRIPT_NAME
 
-MAX_SCRIPTS: Final = 128
-"""Maximum number of scripts in a node's catalogue."""
-
-MAX_PROBLEMS: Final = 16
 MAX_PROBLEM_CHARS: Final = 500
 
 _SUFFIX: Final = ".toml"

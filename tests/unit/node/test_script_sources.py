@@ -13,9 +13,10 @@ from souverix.node.diagnosis.check import find_config_warnings
 from souverix.node.errors import CommandRejected
 from souverix.node.scripts import service
 from souverix.node.scripts.protocol import Invocation, Operation, Request
-from souverix.node.scripts.sources import MAX_PROBLEMS, MAX_SCRIPTS, ScriptSources
+from souverix.node.scripts.sources import ScriptSources
 from souverix.node.settings import Settings
 from souverix.node.updates.declaration import ScriptSettings, UpdaterServiceSettings
+from souverix.scripts import MAX_PROBLEMS, MAX_SCRIPTS
 from tests.support.builders.scripts import write_script
 
 PARAMETERS = {

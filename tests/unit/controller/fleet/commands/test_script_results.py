@@ -20,6 +20,7 @@ from souverix.agent.v1.nodelink_pb2 import CommandResult
 from souverix.internal.v1.records_pb2 import CommandRecord
 from souverix.node.host.packages import CHUNK_BYTES
 from souverix.node.work.script_catalog import build_catalog_blob
+from souverix.scripts import MAX_PROBLEMS, MAX_SCRIPTS
 from souverix.v1.command_pb2 import DELIVERY_STATE_FAILED, Action
 from souverix.v1.script_pb2 import Script, ScriptCatalog, ScriptResult
 
@@ -81,16 +82,26 @@ def test_a_node_cannot_set_the_fields_of_the_controller() -> None:
 def test_a_forged_catalogue_keeps_only_valid_scripts() -> None:
     assert parse_catalog(b"\xff").problems == ["the node reported a malformed catalogue"]
     forged = [
-        Script(name="b", timeout={"seconds": 2**60}),
+        Script(name="b"),
+        Script(name="long", timeout={"seconds": 2**60}),
+        Script(name="negative", timeout={"seconds": -1}),
         Script(name="a"),
         Script(name="a"),
         Script(name="--flag"),
+        Script(name="wide", parameters=[{"name": "x", "choices": ["y"] * 65}]),
         Script(name="c", parameters=[{"name": "x=y"}]),
         Script(name="d", parameters=[{"name": "x"}, {"name": "x"}]),
     ]
     assert parse_catalog(ScriptCatalog(scripts=forged).SerializeToString()) == ScriptCatalog(
-        scripts=[{"name": "a"}, {"name": "b"}], problems=["invalid or duplicate scripts in the node's catalogue: 4"]
+        scripts=[{"name": "a"}, {"name": "b"}],
+        problems=["invalid, duplicate or excess scripts in the node's catalogue: 7"],
     )
+
+
+def test_a_forged_catalogue_is_no_longer_than_a_real_one() -> None:
+    forged = ScriptCatalog(scripts=[{"name": f"s{number}"} for number in range(1000)], problems=[""] * 1000)
+    catalog = parse_catalog(forged.SerializeToString())
+    assert (len(catalog.scripts), len(catalog.problems)) == (MAX_SCRIPTS, MAX_PROBLEMS + 1)
 
 
 def test_an_oversized_catalogue_is_reported_in_part() -> None:
