@@ -51,8 +51,11 @@ class CommandResult:
     stdout_dropped_bytes: int = 0
     #: The number of bytes that were dropped from the middle of `stderr`.
     stderr_dropped_bytes: int = 0
-    #: Whether `stdout`, `stderr` and `json` are missing, because the caller is not an operator in the node's domain.
+    #: Whether `stdout`, `stderr` and `json` are missing, because the caller is not an operator in the node's domain, or
+    #: because of `restricting_domain`.
     output_withheld: bool = False
+    #: The ID of the domain whose data policy withholds the output, or empty.
+    restricting_domain: str = ""
 
     @property
     def succeeded(self) -> bool:
@@ -85,6 +88,7 @@ class CommandResult:
             stdout_dropped_bytes=script.stdout_dropped_bytes,
             stderr_dropped_bytes=script.stderr_dropped_bytes,
             output_withheld=script.output_withheld,
+            restricting_domain=script.restricting_domain,
         )
 
 

@@ -145,6 +145,14 @@ async def test_describe_shows_script_output_as_a_block(serve: Serve, controller:
     assert result.out.count("two") == 1
 
 
+@pytest.mark.parametrize(("domain", "cause"), [("", "the operator role"), ("eu", "the data policy of eu")])
+async def test_withheld_output_is_explained(
+    serve: Serve, controller: ScriptedController, domain: str, cause: str
+) -> None:
+    script_command(controller, 1, [step("a", "SUCCEEDED", output_withheld=True, restricting_domain=domain)])
+    assert cause in (await ctl("command", "results", "c1", "--server", await serve(controller))).out
+
+
 def test_on_a_terminal_output_erases_the_progress_line_and_cannot_imitate_a_heading(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

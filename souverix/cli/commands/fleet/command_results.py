@@ -98,7 +98,12 @@ def _format_script_output(result: CommandResult) -> Iterator[str]:
             yield f"{_LABEL_INDENT}truncated: {format_size(byte_count)} dropped from {stream}"
     if result.json_error:
         yield f"{_LABEL_INDENT}json dropped: {result.json_error}"
-    if result.output_withheld:
+    if result.restricting_domain:
+        yield (
+            f"{_LABEL_INDENT}output withheld by the data policy of {result.restricting_domain}: "
+            "users of that domain can read it at the node's controller"
+        )
+    elif result.output_withheld:
         yield f"{_LABEL_INDENT}output withheld: it requires the operator role in the node's domain"
 
 

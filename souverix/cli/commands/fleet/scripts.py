@@ -20,8 +20,8 @@ script_options = combined(
     ),
     option(
         "--read-only",
-        "Run the script even during a freeze, outside maintenance windows and in quarantine. Nodes reject the script "
-        "unless it is declared read-only.",
+        "Nodes reject the script unless it is declared read-only. A read-only command also runs during a freeze, "
+        "outside maintenance windows and in quarantine, but a job does not.",
         is_eager=True,
     ),
 )
