@@ -103,6 +103,17 @@ def test_only_operators_read_output_and_only_in_deliveries(
     assert "/audited" in root.ctl("get audit -o json").out
 
 
+def test_sorting_and_filtering_read_only_the_results_on_the_page(fleet: Fleet, scripts: SimulatedScripts) -> None:
+    scripts.add("edge-1", "check", TALKATIVE)
+    fleet.add_node("edge-1", settings=scripts.allow("edge-1"))
+    command = run_script(fleet.root, "edge-1")
+    fleet.advance(seconds=30)
+    request = command_pb2.ListDeliveriesRequest(name=command, failures_first=True, states=["DELIVERY_STATE_SUCCEEDED"])
+    with patch("controller.fleet.commands.messages.withhold_output") as read_result:
+        assert not fleet.root.api.ListDeliveries(request).deliveries
+    read_result.assert_not_called()
+
+
 def test_a_data_policy_keeps_output_and_catalogues_in_its_domain(fleet: Fleet, scripts: SimulatedScripts) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     outsider = zone.admin

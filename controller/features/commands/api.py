@@ -22,7 +22,6 @@ from controller.fleet.commands.messages import (
     build_command_view,
     command_from_record,
     get_command_subject,
-    get_delivery,
     get_delivery_key,
     get_delivery_state,
     iter_command_records,
@@ -263,15 +262,18 @@ class CommandService(ServicePart):
         if not targets:
             raise _not_found_error(command_id)
 
+        # Validating a script's JSON result is slow, so only the deliveries on the page are read in full.
+        def get_state(target: DeliveryTarget) -> command_pb2.DeliveryState:
+            return get_delivery_state(self._state, get_delivery_key(target))
+
         if request.failures_first:
             targets = {
-                f"{_FAILURES_FIRST_RANKS.get(get_delivery(self._state, target).state, 0)}{node}": target
-                for node, target in targets.items()
+                f"{_FAILURES_FIRST_RANKS.get(get_state(target), 0)}{node}": target for node, target in targets.items()
             }
 
         def get_if_matching(key: str) -> command_pb2.Delivery | None:
-            delivery = read_delivery(self._replica, caller, targets[key])
-            return delivery if not request.states or delivery.state in request.states else None
+            is_match = not request.states or get_state(targets[key]) in request.states
+            return read_delivery(self._replica, caller, targets[key]) if is_match else None
 
         reply: command_pb2.ListDeliveriesResponse = paginate(request, sorted(targets), get_if_matching)
         await self._audit_log_reads(caller, request, reply.deliveries)
@@ -291,7 +293,7 @@ class CommandService(ServicePart):
         watch = Watch(replica, view, request)
         # A client that resumes already has the deliveries that are not sent again.
         known_nodes = view.items() if request.resume_token else ()
-        finished_nodes = {node for node in known_nodes if view.show(node).state in FINISHED}
+        finished_nodes = {node for node in known_nodes if view.get_state(node) in FINISHED}
         has_sent_initial = False
         async with aclosing(watch.events(request.resume_token)) as events:
             async for event in events:
@@ -369,7 +371,9 @@ class CommandService(ServicePart):
         targets = [target for target in list_targets(state_view, command_id) if node in ("", target.node)]
         if not targets:
             raise NotFound(f"node {node[:80]!r} is not a target of {subject}", subject=subject)
-        unfinished_targets = [target for target in targets if get_delivery(state_view, target).state not in FINISHED]
+        unfinished_targets = [
+            target for target in targets if get_delivery_state(state_view, get_delivery_key(target)) not in FINISHED
+        ]
         if not unfinished_targets:
             place = node or "every node that this controller knows"
             raise WrongState(f"cannot cancel {subject}: it has already finished on {place}", subject=subject)
@@ -419,6 +423,10 @@ class _DeliveryView:
     def show(self, item: str) -> command_pb2.Delivery:
         """Returns a node's delivery."""
         return read_delivery(self._replica, self._caller, self._targets[item])
+
+    def get_state(self, item: str) -> command_pb2.DeliveryState:
+        """Returns the state of a node's delivery, without the cost of reading its result."""
+        return get_delivery_state(self._state, get_delivery_key(self._targets[item]))
 
     def get_domain(self, item: str) -> str:
         """Returns the domain in which the command targets a node."""
