@@ -104,6 +104,8 @@ class Authorizer:
         if not domains and rule.scope is ScopeRule.LISTED:
             self._limit_to_visible(method, request, principal, rule.role)
             return
+        if rule.scope is ScopeRule.PARTIAL and any(self._has_role(principal, rule.role, domain) for domain in domains):
+            return
         requested_domains = explicit_domains(rule.scope, request, self._own_domain)
         if rule.admits_descendants and any(
             self.find_subtrees(rule.role, caller, domain) for domain in domains & requested_domains

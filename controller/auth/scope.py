@@ -28,6 +28,8 @@ class ScopeRule(enum.Enum):
     LISTED = enum.auto()
     #: The domain of the resource in `name`.
     NAME = enum.auto()
+    #: The domains that the resource in `name` spans. The role in one is sufficient, and the service omits the others.
+    PARTIAL = enum.auto()
     #: The domain of the resource being updated, which is the request's first field.
     UPDATED = enum.auto()
     #: The domain of the node in `node`.
@@ -46,6 +48,7 @@ _RULES_BY_OPTION: Final[dict[int, ScopeRule]] = {
     options_pb2.SCOPE_ANY: ScopeRule.ANYWHERE,
     options_pb2.SCOPE_PARENT: ScopeRule.PARENT,
     options_pb2.SCOPE_BOTH: ScopeRule.NAME_AND_DOMAIN,
+    options_pb2.SCOPE_PARTIAL: ScopeRule.PARTIAL,
 }
 
 _RULES_BY_FIELD: Final = {
@@ -94,7 +97,7 @@ def affected_domains(
             return {request.domain or own_domain}
         case ScopeRule.LISTED:
             return {request.domain} if request.domain else set()
-        case ScopeRule.NAME:
+        case ScopeRule.NAME | ScopeRule.PARTIAL:
             return _get_resource_domains(request.name, state, own_domain, within_domain)
         case ScopeRule.UPDATED:
             return _get_resource_domains(updated_resource(request).name, state, own_domain, within_domain)

@@ -319,6 +319,8 @@ def requested_domains(
     A list request without a domain covers every domain for which `can_read` is true, unless it names a node.
     """
     domains = affected_domains(scope, request, state, own_domain)
+    if scope is ScopeRule.PARTIAL:
+        return set(filter(can_read, domains))
     if not domains and scope is ScopeRule.LISTED:
         node_domain = find_listed_node_domain(request, state)
         if node_domain and can_read(node_domain):

@@ -9,7 +9,6 @@ from typing import Any, Self
 
 from google.protobuf.json_format import MessageToDict
 
-from souverix.client.errors import ClientError
 from souverix.formatting import enum_field_name, format_count, normalize_numbers
 from souverix.v1 import command_pb2
 
@@ -103,6 +102,7 @@ class CommandProgress:
         self._command = command
         self._finished: set[str] = set()
         self._is_listed = False
+        self._is_done = False
         #: The latest delivery to each node that has not finished.
         self.pending: dict[str, command_pb2.Delivery] = {}
         #: The pending nodes that are behind an air gap.
@@ -110,13 +110,13 @@ class CommandProgress:
 
     @property
     def remaining_count(self) -> int:
-        """The number of targets without a result, including those that the watch has not listed."""
-        return max(0, self._command.target_count - len(self._finished))
+        """The number of visible targets without a result, including those that the watch has not listed."""
+        return max(len(self.pending), count_visible_targets(self._command) - len(self._finished))
 
     @property
     def is_over(self) -> bool:
         """Whether this controller has no more results to report."""
-        return not self.remaining_count or (self._is_listed and not self.pending)
+        return self._is_done or len(self._finished) >= self._command.target_count
 
     @property
     def awaits_only_bundles(self) -> bool:
@@ -126,6 +126,7 @@ class CommandProgress:
     def update(self, reply: command_pb2.WatchDeliveriesResponse) -> command_pb2.Delivery | None:
         """Records a reply. Returns its delivery if that is the node's first final one."""
         self._is_listed |= reply.bookmark
+        self._is_done |= reply.done
         delivery, node = reply.changed, reply.changed.node
         if not reply.HasField("changed") or node in self._finished:
             return None
@@ -144,13 +145,10 @@ class CommandProgress:
         count = format_count(self.remaining_count, "node")
         return f"{count} ({format_nodes(sorted(self.pending))})" if self.pending else count
 
-    def require_all_targets(self) -> None:
-        """Once `is_over` is true, raises `ClientError` if the command has targets that this controller cannot see."""
-        if self.remaining_count:
-            raise ClientError(
-                f"this controller does not know the command's other {format_count(self.remaining_count, 'target')}",
-                f"read all results at {self._command.issuing_controller}, where the command was issued",
-            )
+
+def count_visible_targets(command: command_pb2.Command) -> int:
+    """Returns the number of a command's targets whose results the caller can read at this controller."""
+    return command.target_count - command.hidden_target_count
 
 
 def format_nodes(nodes: Collection[str], limit: int = MAX_NAMED_NODES) -> str:

@@ -118,7 +118,8 @@ class AsyncCommand:
         """Yields each node's final result once, as it arrives, and ends after the last one.
 
         The iterator continues across failovers. INDETERMINATE counts as final. Each call starts again with the results
-        that have already arrived. The result of an air-gapped node arrives when its bundle is imported.
+        that have already arrived. The result of an air-gapped node arrives when its bundle is imported. Targets
+        that you may not read, or that this controller does not know, are omitted; see `state.hidden_target_count`.
 
         Args:
             timeout_s: How long to wait for all results. By default, there is no limit.
@@ -126,7 +127,6 @@ class AsyncCommand:
         Raises:
             ResultsPending: If the timeout passes first. The command continues.
             ApiError: If no replica can serve the results.
-            ClientError: After the last result, if some targets are unknown to this controller.
         """
         progress = CommandProgress(self.state)
         request = command_pb2.WatchDeliveriesRequest(name=self.name)
@@ -135,7 +135,6 @@ class AsyncCommand:
                 if (delivery := progress.update(reply)) is not None:
                     yield CommandResult.from_delivery(delivery)
                 if progress.is_over:
-                    progress.require_all_targets()
                     return
         raise ResultsPending(
             f"timed out waiting for {self.name}: no result from {progress.describe_remaining()}",

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import re
+import time
 from collections.abc import Iterator
 
 import pytest
 
+from controller.fleet.commands.issuing import DEFAULT_TTL_S
 from souverix.cli.exit_codes import ExitCode
 from souverix.client import ApiError, Client, Context, ResultsPending, StatusCode
 from souverix.v1.command_pb2 import IssueCommandRequest, WatchDeliveriesRequest
@@ -95,18 +98,65 @@ def test_wait_does_not_wait_for_an_air_gap_further_down(fleet: Fleet) -> None:
         assert "remote  SUCCEEDED" in fleet.root.ctl(resume, "--wait-for-bundles").out
 
 
-def test_results_never_silently_omit_targets(fleet: Fleet, client: Client) -> None:
-    zone = fleet.add_controller("zone")
+def test_an_air_gap_does_not_prolong_the_wait_for_a_disconnected_zone(fleet: Fleet) -> None:
+    zone, island = fleet.add_controller("zone"), fleet.add_air_gapped_controller("island")
+    fleet.root.send_bundle(island)
     fleet.add_node("edge", zone)
-    fleet.add_node("other", fleet.add_controller("other-zone"))
-    command = client.command(ping("edge", "other"))
-    command.wait()
+    fleet.add_node("remote", island)
+    island.send_bundle(fleet.root)
+    fleet.partition(zone)
+    start_s = time.monotonic()
 
-    with connect(fleet, fleet.root, fleet.add_user("bob", "operator", "zone")) as zone_operator:
-        with pytest.raises(ApiError) as exc_info:
-            zone_operator.get_command(command.name)
-        assert exc_info.value.code is StatusCode.PERMISSION_DENIED
+    output = fleet.root.ctl("command ping edge remote --wait", code=ExitCode.TIMEOUT)
 
-    output = zone.ctl("command results", command.name, code=ExitCode.FAILED)
-    assert output.out.startswith("edge  SUCCEEDED")
-    assert "does not know the command's other 1 target" in output.err
+    assert DEFAULT_TTL_S < time.monotonic() - start_s < 2 * DEFAULT_TTL_S
+    assert "no result from 2 nodes (edge, remote)" in output.err
+    assert "expired" not in (output.out + output.err).lower()
+
+
+def test_a_zone_reads_its_own_part_of_a_command(fleet: Fleet, client: Client) -> None:
+    zone, other_zone = fleet.add_controller("zone"), fleet.add_controller("other-zone")
+    bob = fleet.add_user("bob", "operator", "zone")
+    fleet.add_node("edge", zone)
+    fleet.add_node("secret-node", other_zone)
+    fleet.partition(other_zone)
+    name = client.command(ping("edge", "secret-node")).name
+    unrelated = client.command(ping("secret-node")).name
+    fleet.advance(seconds=60)
+
+    # The root knows the other target, but Bob may not read it. The zone's controller does not know it.
+    for controller, user in ((fleet.root, bob), (zone, "")):
+        with connect(fleet, controller, user) as reader:
+            command = reader.get_command(name)
+            assert [result.node for result in command.results(timeout_s=60)] == ["edge"]
+            state = command.state
+            assert (state.done, state.target_count, state.hidden_target_count) == (True, 2, 1)
+            assert list(reader.watch(WatchDeliveriesRequest(name=name), limit_s=60))[-1].done
+        for line in (f"command results {name}", f"get command {name}", f"get command {name} -w"):
+            output = controller.ctl(line, user=user)
+            assert "SUCCEEDED" in output.out
+            assert "not shown: 1 target in other domains" in output.err
+            assert not re.search("secret-node|other-zone|PENDING", output.out + output.err)
+
+    assert not client.get_command(name).state.done
+    with connect(fleet, fleet.root, bob) as reader:
+        for call in (lambda: reader.get_command(unrelated), reader.get_command(name).cancel):
+            with pytest.raises(ApiError) as exc_info:
+                call()
+            assert exc_info.value.code is StatusCode.PERMISSION_DENIED
+
+
+def test_a_watch_stops_covering_a_domain_in_which_the_reader_loses_the_role(fleet: Fleet, client: Client) -> None:
+    kept, lost = fleet.add_controller("kept"), fleet.add_controller("lost")
+    bob = fleet.add_user("bob", "viewer", "kept")
+    fleet.root.ctl("create role-binding lost/bob --role viewer --member", f"user:{bob}")
+    fleet.add_node("early", kept)
+    fleet.partition(late := fleet.add_node("late", lost))
+    name = client.command(ping("early", "late")).name
+
+    with connect(fleet, fleet.root, bob) as reader:
+        results = reader.get_command(name).results(timeout_s=600)
+        assert next(results).node == "early"
+        fleet.root.ctl("delete role-binding lost/bob")
+        fleet.heal(late)
+        assert list(results) == []

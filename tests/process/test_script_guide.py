@@ -105,7 +105,6 @@ def test_a_signed_diagnostic_runs_on_every_node_including_an_air_gapped_one(read
     reader.follow("allow-scripts-on-the-nodes")
     reader.carry_bundle("global", "island")
     reader.start_agents()
-    reader.carry_bundle("island", "global")
 
     reader.follow("ship-the-script-in-a-signed-release")
     reader.follow("from-the-command-line")

@@ -49,6 +49,7 @@ SCOPES = {
     options_pb2.SCOPE_PARENT: " in the parent domain",
     options_pb2.SCOPE_BOTH: " in both domains",
     options_pb2.SCOPE_INHERITED: " in the domain or a descendant",
+    options_pb2.SCOPE_PARTIAL: " in at least one of the resource's domains",
 }
 
 BEHAVIORS = {field_behavior_pb2.REQUIRED: "Required.", field_behavior_pb2.OUTPUT_ONLY: "Output only."}

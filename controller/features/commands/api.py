@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import secrets
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import aclosing
@@ -21,6 +22,7 @@ from controller.fleet.commands.messages import (
     FINISHED,
     build_command_view,
     command_from_record,
+    count_awaited_targets,
     get_command_subject,
     get_delivery_key,
     get_delivery_state,
@@ -45,7 +47,7 @@ from controller.rpc.paging import paginate, paginate_in_slices, parse_page
 from controller.rpc.request_fields import check_selections
 from controller.rpc.scopes import DomainScope, domain_filter
 from controller.rpc.services import ServicePart
-from controller.rpc.watches import Watch, to_watch_response
+from controller.rpc.watches import Watch, build_token_expired_error, to_watch_response
 from controller.rpc.writes import write
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import DomainOutOfScope, InvalidField, NotFound, WrongState
@@ -127,6 +129,7 @@ class CommandService(ServicePart):
 
         def fill_reply(current_records: StateView, reply: command_pb2.IssueCommandResponse) -> None:
             reply.command.CopyFrom(_require_command(current_records, command_id, records, is_visible))
+            _set_connected_expire_time(reply.command, current_records, is_visible, records)
             if existing_targets:
                 self._add_waits(reply.command, is_visible)
             else:
@@ -194,7 +197,7 @@ class CommandService(ServicePart):
         def decide(context: WriteContext) -> None:
             command = _require_command(context.proposal, command_id)
             check_etag(request.etag, command.etag, request.name)
-            if command.done:
+            if command.done and not command.hidden_target_count:
                 raise WrongState(
                     f"cannot cancel {request.name}: the command has already finished", subject=request.name
                 )
@@ -215,9 +218,11 @@ class CommandService(ServicePart):
     async def get_command(
         self, request: command_pb2.GetCommandRequest, caller: Caller
     ) -> command_pb2.GetCommandResponse:
-        """Returns one command."""
-        command = _require_command(self._state, parse_resource_id(request.name, "commands"))
-        self._add_waits(command, self._replica.authorizer.build_visibility_predicate(caller))
+        """Returns one command, as far as the caller may read it."""
+        is_visible = self._replica.authorizer.build_visibility_predicate(caller)
+        command = _require_command(self._state, parse_resource_id(request.name, "commands"), is_visible=is_visible)
+        _set_connected_expire_time(command, self._state, is_visible)
+        self._add_waits(command, is_visible)
         return command_pb2.GetCommandResponse(command=command)
 
     async def list_commands(
@@ -256,9 +261,10 @@ class CommandService(ServicePart):
     async def list_deliveries(
         self, request: command_pb2.ListDeliveriesRequest, caller: Caller
     ) -> command_pb2.ListDeliveriesResponse:
-        """Returns a page of deliveries. Raises `NotFound` if the command is unknown."""
+        """Returns a page of the deliveries that the caller may read. Raises `NotFound` if the command is unknown."""
         command_id = parse_resource_id(request.name, "commands")
-        targets = {target.node: target for target in list_targets(self._state, command_id)}
+        is_visible = functools.cache(self._replica.authorizer.build_visibility_predicate(caller))
+        targets = {target.node: target for target in list_targets(self._state, command_id) if is_visible(target.domain)}
         if not targets:
             raise _not_found_error(command_id)
 
@@ -287,8 +293,8 @@ class CommandService(ServicePart):
         An INDETERMINATE delivery counts as done, although a late result can still replace it.
         """
         replica, command_id = self._replica, parse_resource_id(request.name, "commands")
-        command = _require_command(self._state, command_id)
-        target_count, has_logs = command.target_count, command.action.HasField("collect_logs")
+        is_visible = replica.authorizer.build_visibility_predicate(caller)
+        has_logs = _require_command(self._state, command_id, is_visible=is_visible).action.HasField("collect_logs")
         view = _DeliveryView(replica, caller, command_id)
         watch = Watch(replica, view, request)
         # A client that resumes already has the deliveries that are not sent again.
@@ -297,6 +303,7 @@ class CommandService(ServicePart):
         has_sent_initial = False
         async with aclosing(watch.events(request.resume_token)) as events:
             async for event in events:
+                view.check_permissions()
                 reply = to_watch_response(event, command_pb2.WatchDeliveriesResponse)
                 if has_logs:
                     await self._audit_log_reads(caller, request, [reply.changed])
@@ -305,7 +312,7 @@ class CommandService(ServicePart):
                 if event.item:
                     reply.behind_air_gap = is_behind_air_gap(self._state, view.get_domain(event.item))
                 has_sent_initial = has_sent_initial or not event.item
-                reply.done = has_sent_initial and len(finished_nodes) >= target_count
+                reply.done = has_sent_initial and len(finished_nodes) >= view.target_count
                 yield reply
                 if reply.done:
                     return
@@ -390,7 +397,7 @@ class CommandService(ServicePart):
 
 
 class _DeliveryView:
-    """The watch view of one command's deliveries. Items are identified by node ID."""
+    """The watch view of a command's deliveries that the caller may read. Items are identified by node ID."""
 
     def __init__(self, replica: Replica, caller: Caller, command_id: str) -> None:
         self._replica = replica
@@ -399,11 +406,33 @@ class _DeliveryView:
         self._command_id = command_id
         self._subject = get_command_subject(command_id)
         self._targets: dict[str, DeliveryTarget] = {}
+        self._can_read = replica.authorizer.build_visibility_predicate(caller)
+        self._permissions_version = replica.authorizer.version
+        # Decided once per domain, so that no item disappears during the watch.
+        self._visibility: dict[str, bool] = {}
+        #: The number of targets that are not hidden, as of the last call to `items`.
+        self.target_count = 0
 
     def items(self) -> Iterable[str]:
-        """Returns the IDs of the target nodes known to this controller."""
-        self._targets = {target.node: target for target in list_targets(self._state, self._command_id)}
+        """Returns the IDs of the target nodes that this controller knows and the caller may read."""
+        records = {domain: write.body() for domain, write in iter_command_records(self._state, self._command_id)}
+        self._visibility |= {domain: self._can_read(domain) for domain in records.keys() - self._visibility.keys()}
+        self._targets = {
+            node: DeliveryTarget(domain, self._command_id, node)
+            for domain, record in records.items()
+            if self._visibility[domain]
+            for node in record.nodes
+        }
+        self.target_count = len(self._targets) + count_awaited_targets(self._state, records.values())
         return sorted(self._targets)
+
+    def check_permissions(self) -> None:
+        """Raises the `ServiceError` that restarts the watch, if the caller has gained or lost access to a target."""
+        if self._permissions_version == self._replica.authorizer.version:
+            return
+        self._permissions_version = self._replica.authorizer.version
+        if any(self._can_read(domain) != was_visible for domain, was_visible in self._visibility.items()):
+            raise build_token_expired_error("your roles in the command's domains have changed")
 
     def touched(self, applied: AppliedCommit) -> Iterator[str]:
         """Yields the nodes whose deliveries changed, and new nodes when the command arrives for another domain."""
@@ -411,7 +440,7 @@ class _DeliveryView:
             if key.subject == self._subject:
                 previous_nodes = set(self._targets)
                 yield from (node for node in self.items() if node not in previous_nodes)
-            elif key.subject.startswith(f"{self._subject}/"):
+            elif key.subject.startswith(f"{self._subject}/") and self._visibility.get(key.domain):
                 yield key.subject.rpartition("/")[2]
 
     def has_changed(self, item: str, missed: MissedWrites) -> bool:
@@ -443,6 +472,18 @@ def _require_command(
     if command is None:
         raise _not_found_error(command_id)
     return command
+
+
+def _set_connected_expire_time(
+    command: command_pb2.Command, state_view: StateView, is_visible: DomainVisibility, extra_domains: Iterable[str] = ()
+) -> None:
+    expire_times_ms = [
+        command_write.body().expire_time.ToMilliseconds()
+        for domain, command_write in iter_command_records(state_view, command.id, extra_domains)
+        if is_visible(domain) and not is_behind_air_gap(state_view, domain)
+    ]
+    if expire_times_ms:
+        command.connected_expire_time.FromMilliseconds(max(expire_times_ms))
 
 
 def _not_found_error(command_id: str) -> NotFound:

@@ -72,6 +72,11 @@ class DeliveryForecaster:
 
         Nodes that the command will not reach before `expire_ms` are listed separately.
         """
+        for wait in self._group_by_cause(domain, nodes, expire_ms):
+            wait.expire_time.FromMilliseconds(expire_ms)
+            yield wait
+
+    def _group_by_cause(self, domain: str, nodes: Sequence[str], expire_ms: int) -> Iterator[command_pb2.CommandWait]:
         schedules = self._freshness.schedules(domain)
         if nodes and self._freshness.is_air_gapped(domain):
             yield command_pb2.CommandWait(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from controller.fleet.commands.cancellations import read_cancellations
@@ -18,7 +18,16 @@ from controller.fleet.commands.delivery import (
     Semantics,
 )
 from controller.fleet.commands.script_results import clamp_result_limit, withhold_output
-from controller.fleet.state_view import StateView, get_subject_domains, is_retired, optional_ms, set_time, timestamp
+from controller.fleet.state_view import (
+    StateView,
+    committed_state,
+    get_authority_table,
+    get_subject_domains,
+    is_retired,
+    optional_ms,
+    set_time,
+    timestamp,
+)
 from federation.events.aspects import COMMAND, COMMAND_CANCEL, DELIVERY
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
@@ -279,6 +288,22 @@ def get_delivery_state(state_view: StateView, key: Key[command_pb2.Delivery]) ->
     return state if state is not None and state in _KNOWN_STATES else command_pb2.DELIVERY_STATE_PENDING
 
 
+def count_awaited_targets(state_view: StateView, records: Collection[records_pb2.CommandRecord]) -> int:
+    """Returns the number of a command's targets that are missing from its known `records`, and are certain to arrive.
+
+    Every record travels upstream from the issuing controller, but downstream only towards its own domain. For example,
+    a zone never learns which nodes of another zone the root has targeted.
+    """
+    record = next(iter(records), None)
+    if record is None:
+        return 0
+    table = get_authority_table(state_view)
+    own_domain = table.find_domain_served_by(committed_state(state_view).controller) or ""
+    if table.find_domain_served_by(record.issuing_controller) in (table.get_path(own_domain) or ())[:-1]:
+        return 0
+    return max(0, record.target_count - sum(len(known.nodes) for known in records))
+
+
 def build_command_view(
     state_view: StateView,
     command_id: str,
@@ -286,6 +311,8 @@ def build_command_view(
     can_read: Callable[[str], bool] = lambda domain: True,
 ) -> command_pb2.Command | None:
     """Builds the API view of a command, or returns None if it has no record that the caller may read.
+
+    The view covers only the domains that the caller may read. Other targets are counted as hidden.
 
     Args:
         state_view: The replicated state to read.
@@ -298,24 +325,23 @@ def build_command_view(
     if visible_write is None:
         return None
     # A different command may have been issued with the same ID in another subtree.
-    matching_writes = [
-        (domain, candidate)
+    known_records = {
+        domain: candidate.body()
         for domain, candidate in domain_writes
         if candidate.request_digest == visible_write.request_digest
-    ]
+    }
+    records = {domain: known_record for domain, known_record in known_records.items() if can_read(domain)}
     subject = get_command_subject(command_id)
     record, principal = visible_write.body(), visible_write.principal
-    cancel_keys = [Key(domain, subject, COMMAND_CANCEL) for domain, _ in matching_writes]
-    readable = filter(can_read, (domain for domain, _ in matching_writes))
-    cancels = [write for domain in readable if (write := read_cancellations(state_view, domain, subject).for_all)]
-    records = {domain: write.body() for domain, write in matching_writes}
+    cancel_keys = [Key(domain, subject, COMMAND_CANCEL) for domain in records]
+    cancels = [write for domain in records if (write := read_cancellations(state_view, domain, subject).for_all)]
     delivery_keys = [
         get_delivery_key(DeliveryTarget(domain, command_id, node))
         for domain, domain_record in records.items()
         for node in domain_record.nodes
     ]
     states = Counter(DeliveryState(get_delivery_state(state_view, key)) for key in delivery_keys)
-    states[DeliveryState.PENDING] += record.target_count - len(delivery_keys)
+    states[DeliveryState.PENDING] += count_awaited_targets(state_view, known_records.values())
     finished_count = sum(states[state] for state in TERMINAL_STATES)
     view = command_pb2.Command(
         name=subject,
@@ -329,7 +355,8 @@ def build_command_view(
         deliveries=command_pb2.DeliveryCounts(**{state.name.lower(): count for state, count in states.items()}),
         target_count=record.target_count,
         finished_target_count=finished_count,
-        done=finished_count >= record.target_count,
+        hidden_target_count=max(0, record.target_count - states.total()),
+        done=finished_count == states.total(),
         reason=record.reason,
         override_constraints=record.override_constraints,
         etag=_compute_etag(state_view, [*cancel_keys, *delivery_keys]),

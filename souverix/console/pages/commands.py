@@ -10,6 +10,7 @@ from google.protobuf.json_format import MessageToDict
 
 from souverix.cli.output.output import escape_unprintable
 from souverix.client import AsyncClient
+from souverix.client.command_results import count_visible_targets
 from souverix.console.display import enum_label
 from souverix.console.forms.action import ActionButton
 from souverix.console.lists import Columns, fetch_page
@@ -40,7 +41,7 @@ async def show_command(client: AsyncClient, path: Mapping[str, str], query: Mapp
         # Exports are ordered by node, so that no row is skipped if a delivery changes state between pages.
         failures_first=not (state or "export" in query),
     )
-    total = counts.get(state, 0) if state else command.target_count
+    total = counts.get(state, 0) if state else count_visible_targets(command)
     is_script = command.action.HasField("run_script")
     columns, size = (SCRIPT_COLUMNS, SCRIPT_PAGE_SIZE) if is_script else (COLUMNS, None)
     deliveries = await fetch_page(client, request, query, columns, total=lambda _: total, size=size)
@@ -56,6 +57,7 @@ async def show_command(client: AsyncClient, path: Mapping[str, str], query: Mapp
         "command": command,
         "action": format_action(command.action),
         "counts": counts.items(),
+        "visible_target_count": count_visible_targets(command),
         "parameters": [(name, escape_unprintable(value)) for name, value in parameters],
         "list_outputs": list_outputs,
         "state": state,

@@ -184,10 +184,11 @@ class Figures:
         }[field]
 
     def command(self, name: str, field: str) -> Any:
+        command = self._ask("GetCommand", name=name).command
+        if field == "visible_target_count":
+            return command.target_count - command.hidden_target_count
         return reduce(
-            lambda part, step: part[int(step)] if step.isdigit() else getattr(part, step),
-            field.split("."),
-            self._ask("GetCommand", name=name).command,
+            lambda part, step: part[int(step)] if step.isdigit() else getattr(part, step), field.split("."), command
         )
 
     def reconnect(self, node: str, field: str) -> Any:

@@ -74,7 +74,7 @@ async def test_wait_prints_each_node_and_then_groups_identical_results(
         "    checked: 1",
         "",
         "COUNT  STATE      NODES  RESULT",
-        r"1      FAILED     b      exit code 117: eth1 \x1b[2Jdown",
+        "1      FAILED     b      exit code 117: no link",
         '1      FAILED     d      timed out, killed by SIGKILL: {"checked": 1}',
         "2      SUCCEEDED  a, c   exit code 0: eth0 up…",
         "4 of 4 nodes finished: 2 SUCCEEDED, 2 FAILED",
@@ -135,6 +135,17 @@ async def test_after_the_expiry_the_default_wait_continues_only_for_running_comm
     monkeypatch.setattr(command_results, "WAIT_MARGIN_S", 0)
     script_command(controller, 1, [step("a", state), BOOKMARK, step("a", "SUCCEEDED")])
     assert (await ctl("command", "results", "c1", "--server", await serve(controller))).exit_code == code
+
+
+async def test_the_default_wait_ends_after_the_timeout_of_a_running_script(
+    serve: Serve, controller: ScriptedController, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(command_results, "WAIT_MARGIN_S", -command_results.RESULT_GRACE_S - 30)
+    running, remote = step("a", "DISPATCHED"), step("island-1", "DISPATCHED")
+    running.changed.timeout.FromSeconds(30)
+    remote.behind_air_gap = True
+    script_command(controller, 2, [running, remote, BOOKMARK, step("a", "SUCCEEDED")])
+    assert (await ctl("command", "results", "c1", "--server", await serve(controller))).exit_code == ExitCode.TIMEOUT
 
 
 async def test_describe_shows_script_output_as_a_block(serve: Serve, controller: ScriptedController) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
-from souverix.client import ApiError, AsyncClient, BadInput, Client, ClientError, CommandResult, Context, ResultsPending
+from souverix.client import ApiError, AsyncClient, BadInput, Client, CommandResult, Context, ResultsPending
 from souverix.v1 import command_pb2, node_pb2, payload_pb2
 from souverix.v1.command_pb2 import WatchDeliveriesRequest, WatchDeliveriesResponse
 from tests.unit.cli.conftest import Serve
@@ -64,16 +64,13 @@ async def test_a_timeout_names_the_pending_nodes(client: AsyncClient, controller
     assert pickle.loads(pickle.dumps(exc_info.value)).nodes == ["b", "c"]  # noqa: S301
 
 
-async def test_results_end_with_an_error_if_the_controller_knows_only_some_targets(
+async def test_results_end_when_the_controller_says_that_they_are_complete(
     client: AsyncClient, controller: ScriptedController
 ) -> None:
-    controller.on(WatchDeliveriesRequest, [step("a", "SUCCEEDED"), BOOKMARK, NoReply()])
-    results = (await client.get_command("c1")).results()
-
-    assert (await anext(results)).node == "a"
-    with pytest.raises(ClientError, match="other 2 targets") as exc_info:
-        await anext(results)
-    assert "global-control" in exc_info.value.next_step
+    # The controller learns of "b" only after its first listing, and the third target is hidden.
+    controller.on(WatchDeliveriesRequest, [step("a", "SUCCEEDED"), BOOKMARK, step("b", "FAILED", done=True)])
+    command = await client.get_command("c1")
+    assert [result.node async for result in command.results()] == ["a", "b"]
 
 
 async def test_a_watch_of_deliveries_ends_only_when_the_command_is_done(

@@ -24,6 +24,8 @@ from souverix.v1 import command_pb2
 
 #: Extra wait for results to propagate back from the delivering controller.
 WAIT_MARGIN_S = 30.0
+#: How long after a script's timeout its controller still waits for the result.
+RESULT_GRACE_S = 60.0
 #: The summary has at most this many rows, each of which names at most `MAX_NODES_PER_GROUP` nodes.
 MAX_GROUPS = 20
 MAX_NODES_PER_GROUP = 5
@@ -58,8 +60,9 @@ def summarize_delivery(delivery: command_pb2.Delivery) -> str:
 
 
 def _summarize(result: CommandResult) -> str:
-    """Describes how a command ended, followed by the start of a script's output."""
-    text = result.stdout.strip() or result.stderr.strip() or ("" if result.json is None else json.dumps(result.json))
+    """Describes how a command ended, followed by the start of a script's output, or of its errors if it failed."""
+    first, second = (result.stdout, result.stderr) if result.succeeded else (result.stderr, result.stdout)
+    text = first.strip() or second.strip() or ("" if result.json is None else json.dumps(result.json))
     start = text.partition("\n")[0][:MAX_EXCERPT_CHARS]
     excerpt = " ".join(start.split()) + ("" if start == text else "…")
     return ": ".join(filter(None, [_describe_ending(result), excerpt]))
@@ -123,10 +126,9 @@ class _Group(NamedTuple):
 class _ResultPrinter:
     """Prints results as they arrive, and groups the identical ones for the summary."""
 
-    def __init__(self, output: Output, progress: CommandProgress, target_count: int) -> None:
+    def __init__(self, output: Output, progress: CommandProgress) -> None:
         self._output = output
         self._progress = progress
-        self._target_count = target_count
         self._groups: dict[str, _Group] = {}
         #: The number of finished nodes in each state.
         self.counts: Counter[str] = Counter()
@@ -182,19 +184,31 @@ class _ResultPrinter:
         return [_Group(*status, nodes) for status, nodes in nodes_by_status.items()]
 
     def _format_totals(self) -> str:
-        finished = f"{self.counts.total()} of {format_count(self._target_count, 'node')} finished"
+        finished_count = self.counts.total()
+        target_count = finished_count + self._progress.remaining_count
+        finished = f"{finished_count} of {format_count(target_count, 'node')} finished"
         return f"{finished}: {format_counts(self.counts)}" if self.counts else finished
 
 
+def note_hidden_targets(output: Output, command: command_pb2.Command) -> None:
+    """Says how many targets the output omits, if any."""
+    if command.hidden_target_count:
+        output.note(
+            f"not shown: {format_count(command.hidden_target_count, 'target')} in other domains; a user with access to "
+            f"those domains can read all results at {command.issuing_controller}"
+        )
+
+
 def follow_results(
-    session: Session, command: command_pb2.Command, timeout_s: float | None, *, waits_for_bundles: bool
+    session: Session, command: command_pb2.Command, timeout_s: float | None, *, age_s: float, waits_for_bundles: bool
 ) -> None:
-    """Prints a command's results as they arrive. Returns only if every target has succeeded.
+    """Prints a command's results as they arrive. Returns only if every target that is not hidden has succeeded.
 
     Args:
         session: The CLI session.
         command: The command, as returned by IssueCommand or GetCommand.
-        timeout_s: How long to wait. By default, the wait ends when no node can start the command or is running it.
+        timeout_s: How long to wait. By default, the wait ends when the awaited nodes' lifetime and timeout have passed.
+        age_s: How long ago the command was issued.
         waits_for_bundles: Whether to wait for nodes behind an air gap.
 
     Raises:
@@ -204,10 +218,15 @@ def follow_results(
     """
     output, resume = session.output, f"souverixctl command results {command.id}"
     progress = CommandProgress(command)
-    printer = _ResultPrinter(output, progress, command.target_count)
+    printer = _ResultPrinter(output, progress)
+    replies = (
+        _watch_while_results_are_due(session, command, progress, age_s, waits_for_bundles=waits_for_bundles)
+        if timeout_s is None
+        else session.connection.watch(command_pb2.WatchDeliveriesRequest(name=command.name), timeout_s)
+    )
     try:
         printer.show_progress()
-        for reply in _watch_deliveries(session, command, progress, timeout_s):
+        for reply in replies:
             if (delivery := progress.update(reply)) is not None:
                 printer.add(delivery)
             if progress.is_over or (progress.awaits_only_bundles and not waits_for_bundles):
@@ -218,16 +237,15 @@ def follow_results(
         output.note(f"no result yet from {progress.describe_remaining()}; to resume, run: {resume}", "")
         raise
     printer.finish()
+    note_hidden_targets(output, command)
 
     queued, after_import = "", f"carry a bundle to the site and another one back, and then run: {resume}"
-    if progress.is_over:
-        progress.require_all_targets()
-    elif progress.awaits_only_bundles and not waits_for_bundles:
+    if progress.awaits_only_bundles and not waits_for_bundles:
         queued = f"command {command.id} is queued for {progress.describe_remaining()} behind an air gap"
-    else:
+    elif not progress.is_over:
         raise WaitedTooLong(
             f"timed out waiting for command {command.id}: no result from {progress.describe_remaining()}",
-            f"the command continues; to resume, run: {resume}",
+            f"the command was not cancelled, and results can still arrive; to resume, run: {resume}",
         )
     if printer.counts["SUCCEEDED"] < printer.counts.total():
         if queued:
@@ -237,27 +255,32 @@ def follow_results(
         raise ResultsAwaitBundle(queued, after_import)
 
 
-def _watch_deliveries(
-    session: Session, command: command_pb2.Command, progress: CommandProgress, timeout_s: float | None
+def _watch_while_results_are_due(
+    session: Session, command: command_pb2.Command, progress: CommandProgress, age_s: float, *, waits_for_bundles: bool
 ) -> Iterator[command_pb2.WatchDeliveriesResponse]:
-    """Yields watch replies until the timeout, or by default until no more results can be expected."""
-    request = command_pb2.WatchDeliveriesRequest(name=command.name)
-    if timeout_s is not None:
-        yield from session.connection.watch(request, timeout_s)
-        return
-    start_limit_s = _estimate_completion_s(command) + WAIT_MARGIN_S
+    """Yields watch replies until the lifetime has passed, and then the timeout on each node that has the command.
+
+    A node without a result may still have run the command, for example in a disconnected zone.
+    """
+    start_limit_s = max(0.0, _estimate_completion_s(command, waits_for_bundles) - age_s) + WAIT_MARGIN_S
     start_deadline_s = time.monotonic() + start_limit_s
-    # A script that starts just before the expiry can still run until its own timeout.
-    for reply in session.connection.watch(request, start_limit_s + MAX_TIMEOUT_S):
+    request = command_pb2.WatchDeliveriesRequest(name=command.name)
+    for reply in session.connection.watch(request, start_limit_s + MAX_TIMEOUT_S + RESULT_GRACE_S):
         yield reply
-        if reply.bookmark and time.monotonic() >= start_deadline_s:
-            states = {delivery.state for delivery in progress.pending.values()}
-            if command_pb2.DELIVERY_STATE_DISPATCHED not in states:
+        if reply.bookmark and (overdue_s := time.monotonic() - start_deadline_s) >= 0:
+            # A script that starts just before the expiry can still run until its own timeout.
+            timeouts_s = [
+                (delivery.timeout.ToSeconds() or MAX_TIMEOUT_S) + RESULT_GRACE_S
+                for node, delivery in progress.pending.items()
+                if delivery.state == command_pb2.DELIVERY_STATE_DISPATCHED
+                and (waits_for_bundles or node not in progress.behind_air_gap)
+            ]
+            if overdue_s >= max(timeouts_s, default=0):
                 return
 
 
-def _estimate_completion_s(command: command_pb2.Command) -> float:
+def _estimate_completion_s(command: command_pb2.Command, waits_for_bundles: bool) -> float:
     """Returns the seconds from a command's issue time to its expiry or its last expected result, whichever is later."""
-    times = (command.expire_time, *(wait.result_time for wait in command.waits))
-    end_ms: int = max(timestamp.ToMilliseconds() for timestamp in times)
+    expire_time = command.expire_time if waits_for_bundles else command.connected_expire_time
+    end_ms: int = max(when.ToMilliseconds() for when in (expire_time, *(wait.result_time for wait in command.waits)))
     return max(0.0, (end_ms - command.issue_time.ToMilliseconds()) / 1000)

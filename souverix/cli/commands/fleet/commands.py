@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -11,7 +12,13 @@ import click
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands.fleet.cancellation import cancel
-from souverix.cli.commands.fleet.command_results import follow_results, format_counts, print_result, summarize_delivery
+from souverix.cli.commands.fleet.command_results import (
+    follow_results,
+    format_counts,
+    note_hidden_targets,
+    print_result,
+    summarize_delivery,
+)
 from souverix.cli.commands.fleet.scripts import build_script_action, script_options
 from souverix.cli.confirmation import MAX_NODES_WITHOUT_PROMPT, confirm, dry_run, yes_option
 from souverix.cli.errors import NotFound
@@ -24,7 +31,7 @@ from souverix.cli.results import Columns, format_due_time, present_details, pres
 from souverix.cli.session import Session, Verbs
 from souverix.cli.waiting import add_wait, check_fields
 from souverix.client import Client, CommandResult
-from souverix.client.command_results import format_nodes
+from souverix.client.command_results import count_visible_targets, format_nodes
 from souverix.client.errors import BadInput, ClientError
 from souverix.command_reasons import INTERRUPTED
 from souverix.formatting import enum_field_name, format_count, format_exact_duration, format_whole_duration
@@ -39,7 +46,7 @@ TTL_MARGIN_S = 300
 
 
 def _format_progress(command: command_pb2.Command) -> str:
-    progress = f"{command.finished_target_count}/{command.target_count}"
+    progress = f"{command.finished_target_count}/{count_visible_targets(command)}"
     is_cancelling = command.cancel_requested and not command.done
     return f"{progress} cancellation requested" if is_cancelling else progress
 
@@ -146,7 +153,8 @@ _wait_options = combined(
     option(
         "--wait-timeout DURATION",
         "How long to wait for results. On timeout, the exit code is 7 and the command keeps running. Default: until "
-        "the command has expired, or up to 1h longer while a node is running it.",
+        "the TTL has passed, and then the timeout on any node that is running the command. The longer TTL of nodes "
+        "behind an air gap counts only with --wait-for-bundles.",
         type=parse_duration,
     ),
 )
@@ -160,7 +168,8 @@ _issue_options = combined(
     ),
     option(
         "--at-most-once",
-        "Never resend the command. By default, it is resent on every reconnect until the node has received it.",
+        "Never resend the command. By default, it is resent until the node has received it, and is repeated once if "
+        "the agent or its host stops while it runs.",
         "semantics",
         flag_value="AT_MOST_ONCE",
     ),
@@ -206,8 +215,8 @@ def _issue_command(session: Session, action: command_pb2.Action, option_values: 
     if not (has_few_targets or option_values.get("yes", True) or option_values["validate_only"]):
         confirm(session, dry_run(session, request).command.target_count, option_values)
     reply = session.connection.call(request)
-    print_delivery_delays(session, reply.command)
     if option_values["validate_only"]:
+        print_delivery_delays(session, reply.command)
         present_rows(session, reply, FORECAST_COLUMNS, reply.forecasts)
         session.output.note(
             f"the command would be sent to {format_count(reply.command.target_count, 'node')}; nothing was sent"
@@ -215,9 +224,10 @@ def _issue_command(session: Session, action: command_pb2.Action, option_values: 
         return
     if option_values["wait"] or option_values["wait_for_bundles"]:
         session.output.note(_format_issued_message(reply.command))
-        _follow_results(session, reply.command, option_values)
+        _follow_results(session, reply.command, option_values, age_s=0)
         return
     present_write(session, reply, _format_issued_message(reply.command))
+    print_delivery_delays(session, reply.command)
     session.output.note(f"for the results, run: souverixctl command results {reply.command.id}")
 
 
@@ -241,10 +251,13 @@ def _find_failed_nodes(session: Session, name: str) -> list[str]:
     return failed_nodes
 
 
-def _follow_results(session: Session, command: command_pb2.Command, option_values: Mapping[str, Any]) -> None:
+def _follow_results(
+    session: Session, command: command_pb2.Command, option_values: Mapping[str, Any], age_s: float
+) -> None:
+    print_delivery_delays(session, command)
     timeout = option_values["wait_timeout"]
     timeout_s = None if timeout is None else duration_seconds(timeout)
-    follow_results(session, command, timeout_s, waits_for_bundles=option_values["wait_for_bundles"])
+    follow_results(session, command, timeout_s, age_s=age_s, waits_for_bundles=option_values["wait_for_bundles"])
 
 
 def _format_issued_message(command: command_pb2.Command) -> str:
@@ -252,7 +265,7 @@ def _format_issued_message(command: command_pb2.Command) -> str:
 
 
 def _require_success(command: command_pb2.Command) -> None:
-    if command.deliveries.succeeded < command.target_count:
+    if command.deliveries.succeeded < count_visible_targets(command):
         raise ClientError(
             f"command {command.id}: {_format_delivery_states(command)}",
             f"for each node's result, run: souverixctl describe command {command.id}",
@@ -368,8 +381,7 @@ def results(session: Session, name: str, **option_values: Any) -> None:
     souverixctl command results 6f3c… --wait-for-bundles -o json
     """
     command = _fetch_command(session, name)
-    print_delivery_delays(session, command)
-    _follow_results(session, command, option_values)
+    _follow_results(session, command, option_values, age_s=max(0.0, time.time() - command.issue_time.ToSeconds()))
 
 
 group.add_command(cancel)
@@ -422,7 +434,9 @@ def _watch_command(session: Session, name: str) -> None:
     print_delivery_delays(session, command)
     replies = session.connection.watch(command_pb2.WatchDeliveriesRequest(name=name))
     listing.print_changes(session, replies, DELIVERY_COLUMNS)
-    _require_success(_fetch_command(session, name))
+    command = _fetch_command(session, name)
+    note_hidden_targets(session.output, command)
+    _require_success(command)
 
 
 def _fetch_command(session: Session, name: str) -> command_pb2.Command:
@@ -460,6 +474,7 @@ def _present_command(session: Session, name: str, *, detailed: bool = False) -> 
             session.output.line(f"cancellation requested {cancel_time} by {command.cancel_principal}: {reason}")
         session.output.line()
         show_table(session, DELIVERY_COLUMNS, deliveries.deliveries, "no deliveries recorded yet")
+        note_hidden_targets(session.output, command)
         print_delivery_delays(session, command)
 
 
@@ -479,9 +494,9 @@ def format_delivery_delay(delay: command_pb2.CommandWait) -> str:
 def print_delivery_delays(session: Session, command: command_pb2.Command) -> None:
     """Prints a command's delivery delays, as warnings if the command could expire before it is delivered."""
     delays = sorted(command.waits, key=lambda delay: (not delay.expires_first, delay.HasField("delivery_time")))
-    ttl_ms = command.expire_time.ToMilliseconds() - command.issue_time.ToMilliseconds()
-    ttl_description = f"TTL is {format_whole_duration(ttl_ms / 1000)} (expires at {format_time(command.expire_time)})"
     for delay in delays[:MAX_DELAYS_SHOWN]:
+        ttl_ms = delay.expire_time.ToMilliseconds() - command.issue_time.ToMilliseconds()
+        ttl_description = f"TTL is {format_whole_duration(ttl_ms / 1000)} (expires at {format_time(delay.expire_time)})"
         if delay.expires_first:
             required_ttl_s = delay.delivery_time.seconds - command.issue_time.seconds + TTL_MARGIN_S
             suggested_ttl = format_exact_duration(math.ceil(required_ttl_s / 60) * 60)

@@ -72,7 +72,7 @@ def fill(request: Any, rule: AccessRule, domain: str) -> None:
     match rule.scope:
         case ScopeRule.DOMAIN | ScopeRule.LISTED:
             request.domain = domain
-        case ScopeRule.NAME:
+        case ScopeRule.NAME | ScopeRule.PARTIAL:
             request.name = f"domains/{domain}"
         case ScopeRule.UPDATED:
             updated_resource(request).name = f"domains/{domain}"
@@ -148,7 +148,7 @@ def test_auditor_can_call_no_write_except_certificate_renewal(federation: Federa
 def test_role_in_another_domain_grants_no_access(federation: Federation) -> None:
     federation.bind("user:alice", Role.DOMAIN_ADMIN, OTHER)
     for method, rule in METHODS.items():
-        if rule.scope in (ScopeRule.DOMAIN, ScopeRule.NAME):
+        if rule.scope in (ScopeRule.DOMAIN, ScopeRule.NAME, ScopeRule.PARTIAL):
             assert not is_allowed(federation.authorizer, method, request_of(method, ZONE), alice()), method
 
 
