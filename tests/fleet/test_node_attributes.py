@@ -64,7 +64,10 @@ def test_enrolling_again_does_not_change_attributes(fleet: Fleet, zone: Controll
     assert "already exists" in zone.ctl("create token --node till --tag payments", code=None).err
 
 
-@pytest.mark.parametrize("options", ["--kind relay", "--relay --kind edge", "--user bob --tag a", "--tag ''"])
+@pytest.mark.parametrize(
+    "options",
+    ["--kind relay", "--relay --kind edge", "--user bob --tag a", pytest.param(f"--tag {'a' * 300}", id="long tag")],
+)
 def test_invalid_token_attributes_are_rejected(fleet: Fleet, options: str) -> None:
     assert "node_spec" in fleet.root.ctl(f"create token {options}", code=None).err
 
