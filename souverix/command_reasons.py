@@ -13,7 +13,7 @@ INTERRUPTED: Final = "INTERRUPTED"
 #: The command was cancelled while a hook was postponing it, so the component is unchanged.
 WITHDRAWN: Final = "WITHDRAWN"
 
-#: The command was sent, but did not start on that connection and will not be sent again.
+#: The command was sent, but did not start. In a notice, this asks the controller to resend or cancel the command.
 NOT_STARTED: Final = "NOT_STARTED"
 
 #: The ledger has no entry for the command, but an earlier agent process may have run it.

@@ -78,7 +78,7 @@ from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
-from souverix.command_reasons import INTERRUPTED, RESULT_REASONS, RUNNING
+from souverix.command_reasons import INTERRUPTED, NOT_STARTED, RESULT_REASONS, RUNNING
 from souverix.v1 import command_pb2
 
 _log = logging.getLogger(__name__)
@@ -148,7 +148,7 @@ class Dispatcher:
     def _on_notice(self, link: Link, target: DeliveryTarget, notice: nodelink_pb2.CommandResult) -> None:
         if notice.reason == RUNNING:
             self._enqueue(ScriptStarted(target, notice.timeout.seconds * 1000 + notice.timeout.nanos // 1_000_000))
-        elif notice.reason == INTERRUPTED and len(target.command_id) <= MAX_ID_LENGTH:
+        elif notice.reason in (INTERRUPTED, NOT_STARTED) and len(target.command_id) <= MAX_ID_LENGTH:
             link.held_commands -= {target.command_id}
             self._enqueue(Interrupted(target))
 

@@ -157,6 +157,22 @@ def test_a_restored_controller_does_not_expire_a_command_that_has_run(fleet: Fle
     assert (get_status(fleet, name), len(scripts.runs)) == ("SUCCEEDED", 1)
 
 
+def test_a_change_behind_a_forgotten_script_does_not_start_after_its_window(
+    fleet: Fleet, scripts: SimulatedScripts
+) -> None:
+    add_node(fleet, scripts, forgotten=RECONNECT_TIME_S + 20, held=1)
+    backup = fleet.root.back_up()
+    run(fleet, "forgotten")
+    fleet.advance(seconds=1)
+    fleet.root.restore(backup)
+    name = run(fleet, "held", "--ttl=1h")
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    assert get_delivery(fleet, name).attempts == 1
+    fleet.root.ctl("set domain global --yes --maintenance-window", format_window(120, 180))
+    fleet.advance(seconds=25)
+    assert (get_status(fleet, name), list_runs(scripts)) == ("DISPATCHED NODE_MUST_NOT_CHANGE", ["forgotten"])
+
+
 def test_a_scheduled_node_runs_several_commands_in_one_connection(fleet: Fleet, scripts: SimulatedScripts) -> None:
     add_node(fleet, scripts, {"connect_interval_s": 60}, a=1, b=0, c=1)
     fleet.advance(seconds=10)

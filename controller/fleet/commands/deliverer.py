@@ -142,7 +142,7 @@ class ScriptStarted:
 
 @dataclass(frozen=True, slots=True)
 class Interrupted:
-    """Input: a command was interrupted on its node, which waits for it to be resent or cancelled."""
+    """Input: a command was interrupted or could not start at once. Its node waits for it to be resent or cancelled."""
 
     target: DeliveryTarget
 

@@ -76,7 +76,8 @@ class Applier:
         self._desired_state: action_pb2.ResolvedConfig | None = None
         self._state_received = asyncio.Event()
         #: Serializes changes, so that reconciliation cannot replace the target of a running command.
-        self._lock = asyncio.Lock()
+        #: Held while components are being changed.
+        self.lock = asyncio.Lock()
         self._is_report_due = False
         #: Why the last reconciliation failed, if it did.
         self._error: AgentError | None = None
@@ -97,7 +98,7 @@ class Applier:
     @property
     def is_working(self) -> bool:
         """Whether a change is in progress, or a new desired state is waiting to be processed."""
-        return self._lock.locked() or self._state_received.is_set()
+        return self.lock.locked() or self._state_received.is_set()
 
     async def repair(self, names: Collection[str], command: str) -> Output:
         """Has the controller resend the specs of components, and waits until they are applied.
@@ -125,7 +126,7 @@ class Applier:
         repaired_names = sorted(filter(declared_values.is_applied, names))
         if not repaired_names:
             raise _build_no_updater_error(names)
-        async with self._lock:
+        async with self.lock:
             # A rollout evaluates health itself, and must not disturb the components that it does not change.
             if not (self._desired_state and self._desired_state.terms.attempt):
                 restarts = dict.fromkeys(repaired_names, Target(command=command))
@@ -156,13 +157,12 @@ class Applier:
     async def restart(self, name: str, command: str) -> None:
         """Restarts a component once through its updater. `command` is an ID that is stable across restarts.
 
-        Raises CommandRejected, StateUnavailable or UpdateFailed.
+        The caller must hold `lock`. Raises CommandRejected, StateUnavailable or UpdateFailed.
         """
         if name not in self._components.names:
             available_names = ", ".join(self._components.names) or "none"
             raise CommandRejected(f"this node has no component {name[:63]!r} (available: {available_names})")
-        async with self._lock:
-            await self._restart(name, command)
+        await self._restart(name, command)
 
     async def _restart_if_failed(self, name: str, target: Target) -> None:
         """Restarts a component that is installed as desired, but is down. Raises UpdateFailed if it stays down."""
@@ -192,7 +192,7 @@ class Applier:
             if self._desired_state is not None:
                 cause, self._error = "", None
                 try:
-                    async with self._lock:
+                    async with self.lock:
                         self.has_new_state = False
                         # A download can take hours, so cancel it when the desired state changes.
                         interruption = wait_for_any(stop, self._state_received, timeout_s=None)

@@ -3,8 +3,9 @@
 Invariant: a command starts only on the connection that delivered it, and within its lifetime.
 
 The controller is the queue, and sends a command only when it may start. A command waits here only if the disk is
-failing, or if its lane is occupied by a command of which the controller has lost track. It then waits in memory, and is
-forgotten when the connection closes.
+failing, if its lane is occupied by a command of which the controller has lost track, or if it is a restart during an
+update. It then waits in memory, and is forgotten when the connection closes. A window can close in the meantime, so a
+change that has waited never starts: when its turn comes, the agent asks the controller to send it again.
 
 The agent reports that a command never ran only if it knows that; see `Commands._decline`.
 """
@@ -60,6 +61,9 @@ STOP_GRACE_S = 5.0
 STORAGE_RETRY_S = 2.0
 """Delay before retrying a failed ledger write."""
 
+MAX_START_DELAY_S = 10.0
+"""How long after its arrival a change may start without the controller checking it again."""
+
 MAX_POSTPONED_S = 600.0
 """How long a hook can postpone a command. A job's command waits longer, but only while it blocks no other work."""
 
@@ -69,7 +73,7 @@ _CANCELLED: Final = Result(state=command_pb2.DELIVERY_STATE_CANCELLED, reason=NO
 _NOT_RESENT: Final = Result(
     state=command_pb2.DELIVERY_STATE_REJECTED,
     reason=NOT_STARTED,
-    error_message="the connection closed before the command started, and the command may not be sent again",
+    error_message="the command was lost or could not start at once, and may not be sent again",
 )
 _NO_RECORD: Final = Result(
     state=command_pb2.DELIVERY_STATE_INDETERMINATE,
@@ -91,6 +95,10 @@ _RESULTS_BY_CAUSE: Final = {
     nodelink_pb2.CANCEL_CAUSE_EXPIRED: _EXPIRED,
     nodelink_pb2.CANCEL_CAUSE_NOT_RESENT: _NOT_RESENT,
 }
+
+
+class _StartDelayed(Exception):
+    """A change has waited for longer than `MAX_START_DELAY_S`."""
 
 
 @dataclass(eq=False)
@@ -132,6 +140,8 @@ class Commands:
     def __post_init__(self) -> None:
         #: By ID, in arrival order.
         self._commands: dict[str, _Command] = {}
+        #: The IDs of the changes that have waited too long on this connection, and must be resent.
+        self._returned_ids: set[str] = set()
         self._lanes = {lane: asyncio.Semaphore(limit) for lane, limit in LANE_LIMITS.items()}
         #: The controller's latest instructions for a postponed command.
         self._postponed_command = action_pb2.PostponedCommand()
@@ -172,6 +182,8 @@ class Commands:
         """Returns a command's result or notice, or None if there is nothing to tell. Raises StateUnavailable."""
         if command := self._commands.get(command_id):
             return command.notice
+        if command_id in self._returned_ids:
+            return Result(command_id=command_id, state=command_pb2.DELIVERY_STATE_DISPATCHED, reason=NOT_STARTED)
         entry = self.ledger.find(command_id)
         if entry is not None and entry.state is EntryState.INTERRUPTED:
             return Result(command_id=command_id, state=command_pb2.DELIVERY_STATE_DISPATCHED, reason=INTERRUPTED)
@@ -225,6 +237,7 @@ class Commands:
         """Forgets the commands that have not started. Call this when their connection closes."""
         for command in [command for command in self._commands.values() if command.is_waiting]:
             self._drop(command)
+        self._returned_ids.clear()
 
     def _drop(self, command: _Command) -> None:
         del self._commands[command.frame.command_id]
@@ -244,6 +257,7 @@ class Commands:
             return
         if len(self._commands) >= MAX_ACTIVE_COMMANDS:
             raise StateUnavailable(f"too many unfinished commands on the node (limit {MAX_ACTIVE_COMMANDS})")
+        self._returned_ids.discard(command_id)
         self._commands[command_id] = command
         self._wake.set()
 
@@ -270,6 +284,9 @@ class Commands:
             try:
                 if command.refusal is None:
                     await self._execute(command, place)
+            except _StartDelayed:
+                self._log.info("command_returned", command=command_id)
+                self._returned_ids.add(command_id)
             except CommandRejected as error:
                 command.refusal = _build_rejection(str(error))
             if (refusal := command.refusal) is not None:
@@ -280,7 +297,7 @@ class Commands:
     async def _execute(self, command: _Command, place: AsyncExitStack) -> None:
         """Runs a command, or sets its refusal if it expires first. `place` keeps its place in the lane.
 
-        Raises CommandRejected.
+        Raises CommandRejected or _StartDelayed.
         """
         command_id, action = command.frame.command_id, command.frame.action
         handler, lane = get_handler(action), get_lane(action)
@@ -292,6 +309,8 @@ class Commands:
                 if lane is Lane.BACKGROUND_CHANGE:
                     await self._lanes[Lane.CHANGE].acquire()
                     self._lanes[Lane.CHANGE].release()
+                if action.restart.component:
+                    await place.enter_async_context(self.workers.applier.lock)
                 if action.HasField("run_script"):
                     script = await self.workers.scripts.find(action.run_script)
                 entry = await self._retry(command_id, lambda: self._start(command))
@@ -309,11 +328,16 @@ class Commands:
         return command.receive_s + command.lifetime_s - self._clock.monotonic_s()
 
     def _start(self, command: _Command) -> LedgerEntry | None:
-        """Records a command's start and returns its entry, or None if it has expired. Raises StateUnavailable."""
+        """Records a command's start and returns its entry, or None if it has expired.
+
+        Raises StateUnavailable or _StartDelayed.
+        """
         # The event loop's timers do not count the time for which the host was suspended.
         if self._get_remaining_s(command) <= 0:
             return None
         frame = command.frame
+        if self._clock.monotonic_s() - command.receive_s > MAX_START_DELAY_S and get_lane(frame.action).changes_node:
+            raise _StartDelayed
         if entry := self.ledger.find(frame.command_id):
             self.ledger.repeat(entry)
             command.earlier_result = entry.result

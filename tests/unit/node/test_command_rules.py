@@ -110,11 +110,31 @@ async def test_a_scripts_ending_decides_the_state(
 
 
 async def test_changes_run_one_at_a_time_and_only_within_their_lifetime(node: Node) -> None:
-    for name in ("a", "b", "a", "c"):
+    await node.send("a")
+    await node.wait(RUN_S - 5)
+    for name in ("b", "a"):
         await node.send(name)
+    await node.send("c", left_us=8_000_000)
     assert node.starts == ["a"]
     await node.wait(3 * RUN_S)
     assert (node.starts, node.report("b"), node.report("c")) == (["a", "b"], "SUCCEEDED", "EXPIRED NOT_STARTED")
+
+
+async def test_a_change_that_has_waited_starts_only_if_it_is_sent_again(node: Node) -> None:
+    for name in ("a", "c"):
+        await node.send(name)
+    node.harness.time.monotonic_s += RUN_S
+    await node.wait(RUN_S)
+    assert (node.starts, node.report()) == (["a"], "DISPATCHED NOT_STARTED")
+    await node.send("c")
+    assert (node.starts, node.report()) == (["a", "c"], "DISPATCHED RUNNING")
+
+
+async def test_a_restart_that_waits_for_an_update_has_not_started(node: Node) -> None:
+    async with node.harness.commands.workers.applier.lock:
+        node.harness.commands.receive(command_frame("c", restart=command_pb2.Restart(component="gateway")))
+        await node.wait(2 * RUN_S)
+        assert node.report() == "EXPIRED NOT_STARTED"
 
 
 async def test_a_suspension_counts_towards_the_lifetime(node: Node) -> None:

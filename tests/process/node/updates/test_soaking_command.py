@@ -46,7 +46,8 @@ async def test_command_completes_when_soak_starts_and_the_service_can_still_roll
             node.applier.receive(request)
             await until(lambda: reported() == {(node_pb2.UPDATE_STATE_SOAKING, "a")})
             await node.applier.repair(["gateway", "modem"], "1")
-            await node.applier.restart("gateway", "2")
+            async with node.applier.lock:
+                await node.applier.restart("gateway", "2")
             assert reported() == {(node_pb2.UPDATE_STATE_SOAKING, "a")}
             await until(lambda: not node.components.is_updating())
             (tmp_path / "modem/current/bad").touch()
