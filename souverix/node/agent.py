@@ -227,7 +227,7 @@ class Agent:
     async def run(self, stop: asyncio.Event, renew: Renew = skip_renewal) -> None:
         """Runs the agent until `stop` is set, even if no controller is reachable. Raises StateUnavailable."""
         await first_done(self._applier.secrets.restore(), stop.wait())
-        self._commands.recover()
+        await self._commands.recover()
         fence = self._identity.fence
         self._log.info(
             "agent_started",

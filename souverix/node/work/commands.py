@@ -157,7 +157,7 @@ class Commands:
         """Whether a command is waiting, running or being declined."""
         return bool(self._commands)
 
-    def recover(self) -> None:
+    async def recover(self) -> None:
         """Records the commands that were running when the agent last stopped as interrupted. Starts nothing.
 
         Call once, before `run`. Raises StateUnavailable.
@@ -167,7 +167,7 @@ class Commands:
             if entry.component:
                 # The updater service would otherwise start a postponed restart on its own.
                 self._components.withdraw_command(_STOPPED_BEFORE_CHANGE.error_message)
-                if not self._components.has_begun_restart(entry.component, str(entry.receive_us)):
+                if await self._components.confirm_restart_withdrawn(entry.component, str(entry.receive_us)):
                     result = _STOPPED_BEFORE_CHANGE
             self.ledger.interrupt(entry, self._complete(entry.command_id, result))
             self._log.warning("command_interrupted", command=entry.command_id, is_repeatable=entry.is_repeatable)

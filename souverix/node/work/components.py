@@ -48,6 +48,9 @@ POLL_S = 1.0
 MAX_UPDATER_DOWN_S = 60.0
 """How long a command waits for the updater service, which is normally restarted within seconds."""
 
+WITHDRAWAL_WAIT_S = 10.0
+"""How long a starting agent waits for the updater service to drop a withdrawn restart."""
+
 INSPECTION_WAIT_S = 10.0
 """How long an attestation waits until a component can be inspected. A challenge is valid for 30 s."""
 
@@ -311,12 +314,22 @@ class Components:
                 self.set_target(name, target.persistent or Target())
                 self._withdrawal_reasons[name] = reason
 
-    def has_begun_restart(self, name: str, command: str) -> bool:
-        """Returns whether the restart that a command requested has got past its hooks, and may have had an effect."""
-        return name in self.names and any(
-            update.target.command == f"{RESTART_PREFIX}{command}" and update.state is not UpdateState.STAGING
-            for update in self._read_raw_record(name).updates
-        )
+    async def confirm_restart_withdrawn(self, name: str, command: str) -> bool:
+        """Returns whether a command's restart has had no effect and never will. Call it after `withdraw_command`.
+
+        The updater service may be just about to start the restart, so this waits up to WITHDRAWAL_WAIT_S for it to
+        decide. A service that is down reads the withdrawal when it starts.
+        """
+        deadline_s = time.monotonic() + WITHDRAWAL_WAIT_S
+        while True:
+            is_running = self._is_updater_running()
+            updates = self._read_raw_record(name).updates if name in self.names else ()
+            states = {update.state for update in updates if update.target.command == f"{RESTART_PREFIX}{command}"}
+            if states - {UpdateState.STAGING} or time.monotonic() > deadline_s:
+                return False
+            if not (states and is_running):
+                return True
+            await asyncio.sleep(POLL_S)
 
     def is_updating(self) -> bool:
         """Returns whether the updater service is changing a component, or has a new target to process."""

@@ -76,10 +76,10 @@ class CommandHarness:
         if result is not None and result.state != command_pb2.DELIVERY_STATE_DISPATCHED:
             self.finished.append(command_id)
 
-    def restart_agent(self) -> None:
+    async def restart_agent(self) -> None:
         """Replaces the command handler, as a restart of the agent does."""
         self.commands = Commands(self.ledger, self.commands.workers, self._on_result)
-        self.commands.recover()
+        await self.commands.recover()
 
     def restart(self) -> None:
         self.restarts += 1

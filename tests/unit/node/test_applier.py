@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import time
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -13,7 +15,7 @@ from souverix.agent.v1 import action_pb2
 from souverix.formats.oci import Image
 from souverix.node.errors import UpdateFailed
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY
-from souverix.node.updates.records import ComponentRecord, Measurement, Target, Update, write_record
+from souverix.node.updates.records import RESTART_PREFIX, ComponentRecord, Measurement, Target, Update, write_record
 from souverix.node.updates.states import UpdateState
 from souverix.node.work.applier import MAX_IDLE_S, MAX_REPAIR_S, Applier
 from souverix.node.work.payloads import fetch
@@ -28,6 +30,7 @@ from souverix.payloads.files import PayloadChunk, PayloadChunks
 from souverix.trust.secret_values import compute_secret_id
 from souverix.v1 import node_pb2
 from tests.support.builders.images import Blobs
+from tests.support.clock import Clock
 from tests.unit.node.agent_fixtures import config_only_spec
 from tests.unit.node.applying_node import QUICK, SLOW, Node, gateway_config
 from tests.unit.node.updates.delivered import store_archive
@@ -170,6 +173,24 @@ async def test_component_state_survives_a_restart(tmp_path: Path, ended: tuple[U
     node.components.describe(shown)
     assert (shown.components[0].version, target.version) == ("1", "1")
     assert not shown.components[0].updates, "a restart is no update"
+
+
+@pytest.mark.parametrize(
+    ("decision", "is_withdrawn"), [(None, True), (UpdateState.APPLYING, False), (UpdateState.STAGING, False)]
+)
+async def test_only_the_updater_service_confirms_that_a_restart_is_withdrawn(
+    tmp_path: Path, clock: Clock, decision: UpdateState | None, is_withdrawn: bool
+) -> None:
+    components, directory = Node(tmp_path).components, tmp_path / COMPONENTS_DIRECTORY / "gateway"
+    components.set_target("gateway", restart := Target(command=f"{RESTART_PREFIX}c1"))
+    update = Update(target=restart, previous=Target())
+    write_record(directory, ComponentRecord(update=update))
+    with patch.object(components, "_is_updater_running", return_value=True):
+        components.withdraw_command("the agent stopped")
+        confirmation = asyncio.create_task(components.confirm_restart_withdrawn("gateway", "c1"))
+        await clock.advance(seconds=2)
+        write_record(directory, ComponentRecord(update=replace(update, state=decision) if decision else None))
+        assert await confirmation is is_withdrawn
 
 
 async def test_only_new_layers_are_fetched_and_two_installed_images_are_kept(tmp_path: Path) -> None:

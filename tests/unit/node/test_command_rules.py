@@ -66,7 +66,7 @@ class Node:
     async def crash(self) -> None:
         self.task.cancel()
         await asyncio.wait([self.task])
-        self.harness.restart_agent()
+        await self.harness.restart_agent()
         self.task = asyncio.create_task(self.harness.commands.run(self.stop))
         await self.wait(1)
 
@@ -240,5 +240,5 @@ async def test_a_stopping_agent_gives_a_script_a_grace_period_and_starts_no_othe
     await node.wait(elapsed_s)
     node.stop.set()
     await node.task
-    node.harness.restart_agent()
+    await node.harness.restart_agent()
     assert (node.starts, node.report()) == (["c"], report)

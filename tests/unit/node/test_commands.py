@@ -125,7 +125,7 @@ async def test_restart_records_a_result_and_is_not_repeated(harness: CommandHarn
     frame = command_frame("c", restart=command_pb2.Restart())
     result = await harness.result_of(frame)
     assert result.state == command_pb2.DELIVERY_STATE_SUCCEEDED
-    harness.commands.recover()
+    await harness.commands.recover()
     assert await harness.result_of(frame) == result
     assert harness.restarts == 1
 
