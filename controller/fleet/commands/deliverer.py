@@ -460,15 +460,19 @@ class Deliverer:
             self._window.enqueue(min(targets, key=self._window.queue_length))
 
     def _on_answer(self, event: Answered, now_ms: int) -> Iterator[Effect]:
-        """Records and acknowledges a command result from a node."""
+        """Records and acknowledges a command result from a node.
+
+        The command is unknown if a restore has lost it, or if the node has moved. Its result is then acknowledged only
+        once the log has recovered. A node on a schedule does not disconnect without that acknowledgement.
+        """
         trigger = ANSWER_TRIGGERS.get(event.answer.state)
         open_delivery = self._open_deliveries.get(event.target)
         delivery = open_delivery.delivery if open_delivery else self._finished_deliveries.get(event.target)
         delivery = delivery or event.recorded
-        if trigger is None or delivery is None:
+        if trigger is None or (delivery is None and not self._has_recovered):
             return
-        if updated_delivery := advance(delivery, trigger, now_ms, reason=event.reason, answer=event.answer):
-            yield self._finish(updated_delivery)
+        if delivery and (updated := advance(delivery, trigger, now_ms, reason=event.reason, answer=event.answer)):
+            yield self._finish(updated)
         yield AcknowledgeAnswer(event.target)
         self._enqueue(event.target.node)
 

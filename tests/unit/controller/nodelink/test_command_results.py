@@ -5,7 +5,6 @@ from __future__ import annotations
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import get_delivery_key
 from federation.events.aspects import DELIVERY
-from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import command_pb2
 from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller
@@ -34,13 +33,12 @@ async def test_invalid_values_in_the_output_of_a_command_do_not_reach_the_log(co
     assert dict(write.event().delivery.output.items()) == {"level": None, "port": 1}
 
 
-async def test_a_result_of_an_unknown_command_is_not_acknowledged(controller: Controller) -> None:
+async def test_a_result_of_an_unknown_command_is_acknowledged_but_not_recorded(controller: Controller) -> None:
     agent = ScriptedAgent(controller)
     await agent.handshake()
     await agent.send(result=success_result("0" * 32))
-    command = await issue_command(controller, "n1")
-    await agent.send(result=success_result(command.id))
-    assert (await agent.receive("result_ack")).result_ack.command_id == command.id
+    assert (await agent.receive("result_ack")).result_ack.command_id == "0" * 32
+    assert controller.body(ROOT, f"commands/{'0' * 32}/n1", DELIVERY) is None
 
 
 async def test_node_cannot_send_results_for_another_node(controller: Controller) -> None:
@@ -51,7 +49,6 @@ async def test_node_cannot_send_results_for_another_node(controller: Controller)
     command = await issue_command(controller, "n1")
     await agent.receive("command")
     await other.send(result=success_result(command.id))
-    await other.send(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
-    assert (await other.receive()).WhichOneof("kind") == "heartbeat_ack"
+    await other.receive("result_ack")
     assert (await list_deliveries(controller, command.name))[0].state == DISPATCHED
     assert controller.body(ROOT, f"commands/{command.id}/n2", DELIVERY) is None

@@ -459,8 +459,10 @@ def test_the_first_result_that_races_with_the_timeout_decides_the_outcome() -> N
     assert states(effects) == [("n1", S.INDETERMINATE, "NO_ANSWER"), ("n1", S.SUCCEEDED, "")]
 
 
-def test_result_for_an_unknown_command_is_not_acknowledged() -> None:
-    assert deliverer().step(command_answered(S.SUCCEEDED), NOW_MS) == []
+def test_result_for_an_unknown_command_is_acknowledged_once_the_log_has_recovered() -> None:
+    answer = command_answered(S.SUCCEEDED)
+    assert Deliverer(TOKEN, NOW_MS, lambda: 0.0, has_recovered=False).step(answer, NOW_MS) == []
+    assert deliverer().step(answer, NOW_MS) == [AcknowledgeAnswer(TARGET)]
 
 
 def test_result_with_an_invalid_state_is_ignored() -> None:
