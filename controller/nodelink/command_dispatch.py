@@ -54,7 +54,6 @@ from controller.fleet.commands.rejections import Rejections
 from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.desired.change_rules import check_levels, get_inherited_freezes
 from controller.fleet.lifecycle.transitions import accepts_command
-from controller.fleet.rollouts.exceptions import get_restrictions
 from controller.fleet.state_view import set_time
 from controller.nodelink.command_results import prepare_result
 from controller.nodelink.incidents import is_isolated
@@ -318,12 +317,11 @@ class Dispatcher:
         return status.group.name if status else ""
 
     def _may_change(self, command: CommandForNodes, node: str) -> bool:
-        """Returns whether freezes and constraints currently allow a command to change a node."""
+        """Returns whether freezes, constraints and the command's job, if any, allow a change to a node now."""
         domain, now_ms = command.domain, self._clock.now_ms()
         if command.job:
-            restrictions = get_restrictions(self._replica.state, domain, command.job, now_ms)
-            if restrictions.has_exception:
-                return not check_levels(restrictions.levels, now_ms).reasons
+            find_nodes = self._replica.nodes.groups.find_known_nodes
+            return self._desired_states.may_start_job_command(domain, node, command.command_id, now_ms, find_nodes)
         if command.obeys_constraints:
             return not self._desired_states.check_change(domain, node, now_ms).reasons
         levels = get_inherited_freezes(self._replica.state, domain, command.override_domain)

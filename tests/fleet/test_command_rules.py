@@ -7,6 +7,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from souverix.v1 import command_pb2
 from tests.fleet.fleet import RECONNECT_TIME_S, Fleet
 from tests.fleet.runtime import Host
@@ -190,3 +192,43 @@ def test_a_job_starts_on_no_node_after_its_deadline(fleet: Fleet, scripts: Simul
 
     assert list_runs(scripts) == ["slow"]
     assert "1 EXPIRED" in fleet.root.ctl("get commands").out
+
+
+def test_a_scheduled_node_disconnects_after_a_restore_has_lost_its_command(
+    fleet: Fleet, scripts: SimulatedScripts
+) -> None:
+    node = add_node(fleet, scripts, {"connect_interval_s": 60}, work=20)
+    backup = fleet.root.back_up()
+    run(fleet, "work")
+    while not scripts.runs:
+        fleet.advance(seconds=5)
+    fleet.root.restore(backup)
+    closed_count = node.log.count("scheduled_connection_closed")
+    fleet.advance(seconds=RECONNECT_TIME_S + 30)
+    assert node.log.count("scheduled_connection_closed") > closed_count
+
+
+@pytest.mark.parametrize("obstacle", ["pause", "window"])
+def test_a_jobs_waiting_command_is_withdrawn_until_the_job_may_continue(
+    fleet: Fleet, scripts: SimulatedScripts, obstacle: str
+) -> None:
+    root = fleet.root
+    add_node(fleet, scripts, earlier=20, work=1)
+    run(fleet, "earlier")
+    root.ctl("create job global/work --action 'run-script work' --soak-time 1s")
+    fleet.advance(seconds=10)
+    (command,) = root.api.ListCommands(command_pb2.ListCommandsRequest(job="domains/global/jobs/work")).commands
+    if obstacle == "pause":
+        root.ctl("rollout pause --job global/work")
+    else:
+        root.ctl("set domain global --yes --maintenance-window", format_window(120, 180))
+    fleet.advance(seconds=20)
+    assert (get_status(fleet, command.name), list_runs(scripts)) == ("CANCELLED WITHDRAWN", ["earlier"])
+
+    if obstacle == "pause":
+        root.ctl("rollout resume --job global/work")
+    else:
+        root.ctl("set domain global --yes --maintenance-window", format_window(-10, 180))
+    fleet.advance(seconds=30)
+    assert list_runs(scripts) == ["earlier", "work"]
+    assert "COMPLETED" in root.ctl("rollout status --job global/work").out

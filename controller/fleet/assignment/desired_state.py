@@ -11,10 +11,17 @@ from copy import deepcopy
 from typing import NamedTuple
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
+from controller.fleet.assignment.draining import check_may_start
 from controller.fleet.assignment.evidence import is_changing
 from controller.fleet.assignment.permits import Changes, restrict_to_permit
 from controller.fleet.assignment.record import Step, is_withdrawable, open_steps
-from controller.fleet.assignment.redundancy_groups import GroupRule, find_group, find_group_rule, read_permit
+from controller.fleet.assignment.redundancy_groups import (
+    FindLabelledNodes,
+    GroupRule,
+    find_group,
+    find_group_rule,
+    read_permit,
+)
 from controller.fleet.assignment.report import compute_spec_digest
 from controller.fleet.assignment.resolution import resolve_approved_release
 from controller.fleet.assignment.states import StepPhase
@@ -189,6 +196,16 @@ class DesiredStates:
     def check_change(self, domain: str, node: str, now_ms: int) -> ChangeVerdict:
         """Returns whether freezes and constraints allow a node to start a change."""
         return self._check_change(self._read_node(domain, node), now_ms)
+
+    def may_start_job_command(
+        self, domain: str, node: str, command_id: str, now_ms: int, find_nodes: FindLabelledNodes
+    ) -> bool:
+        """Returns whether a job's command still belongs to one of the node's steps, and that step may start now."""
+        assigned_node = self._read_node(domain, node)
+        return any(
+            step.command_id == command_id and not check_may_start(assigned_node, step, now_ms, find_nodes).reasons
+            for step in assigned_node.record.steps
+        )
 
     def planned_updates(
         self, domain: str, node: str, config: action_pb2.ResolvedConfig

@@ -28,7 +28,7 @@ from controller.fleet.state_view import StateView, set_time
 from controller.fleet.supply.config_files import OTHER_LABELS, file_drifts
 from federation.events.aspects import LINK_STATE
 from federation.events.clock import MAX_AHEAD_MS
-from souverix.command_reasons import WITHDRAWN
+from souverix.command_reasons import NOT_STARTED, WITHDRAWN
 from souverix.internal.v1.assignment_pb2 import StepComponent, StepState
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2, rollout_pb2
 
@@ -37,6 +37,12 @@ MAX_DETAIL_LENGTH: Final = 400
 
 #: The polling interval for the heartbeat that completes a soak. Polling is needed because heartbeats create no events.
 HEARTBEAT_RECHECK_MS: Final = 2_000
+
+#: The states and reasons with which a job's command ends without an effect, so that the job can issue it again.
+_WITHDRAWN_DELIVERIES = (
+    (command_pb2.DELIVERY_STATE_CANCELLED, WITHDRAWN),
+    (command_pb2.DELIVERY_STATE_REJECTED, NOT_STARTED),
+)
 
 #: The modes in which a node's report is up to date.
 _CONNECTED_MODES = (connectivity_pb2.CONNECTIVITY_MODE_LIVE, connectivity_pb2.CONNECTIVITY_MODE_DELAYED)
@@ -281,7 +287,7 @@ class _StepTracker:
             return False
         if step.command_id:
             delivery = self._read_delivery(step)
-            return delivery.state == command_pb2.DELIVERY_STATE_CANCELLED and delivery.reason == WITHDRAWN
+            return (delivery.state, delivery.reason) in _WITHDRAWN_DELIVERIES
         if not step.withdrawal_reason:
             return False
         # The node must have had time to report an update that it started just before the withdrawal arrived.

@@ -271,7 +271,7 @@ class _Turn:
     occupancy: Counter[Lane]
     #: Whether each kind of restriction allows a change. Commands under the same restriction must get the same verdict,
     #: or a window that opens during the turn would let the later command go first.
-    verdicts: dict[tuple[bool, str | None, str], bool] = field(default_factory=dict)
+    verdicts: dict[tuple[bool, str | None], bool] = field(default_factory=dict)
     has_recheck: bool = False
 
     def has_room(self, lane: Lane) -> bool:
@@ -291,7 +291,7 @@ class Deliverer:
         find_rejection: Returns the reason code why a command must not be sent to a node, or an empty string. It is
             called before every attempt, and when a new command has to wait.
         is_returning: Returns whether a node is connected, but locked until its backlog is reconciled.
-        may_change: Returns whether constraints and freezes allow a command to change a node.
+        may_change: Returns whether constraints, freezes and the command's job, if any, allow a change to a node.
         awaits_permit: Returns whether a command lacks a permit from the node's redundancy group.
         find_blocking_group: Returns the name of the redundancy group that denies that permit, or an empty string.
         has_recovered: False while a rolled-back log may still recover lost events. Until then, only a node's answer can
@@ -576,7 +576,12 @@ class Deliverer:
             yield from self._transition(open_delivery, DeliveryTrigger.REJECT, now_ms, reason)
         elif not command.is_supported:
             yield from self._wait(open_delivery, "CONTROLLER_TOO_OLD")
-        elif lane.changes_node and not self._meets_restrictions(command, turn):
+        elif command.job and not self._may_change(command, node):
+            if delivery.state is DeliveryState.PENDING:
+                yield from self._transition(open_delivery, DeliveryTrigger.WITHDRAW, now_ms)
+            else:
+                yield from self._send_cancel(open_delivery, turn.link, CancelCause.NOT_RESENT)
+        elif lane.changes_node and not command.job and not self._meets_restrictions(command, turn):
             self._recheck_later(open_delivery, turn, now_ms)
             yield from self._wait(open_delivery, MUST_NOT_CHANGE)
         elif not turn.has_room(lane):
@@ -599,7 +604,7 @@ class Deliverer:
             yield from self._send(open_delivery, turn.link, now_ms)
 
     def _meets_restrictions(self, command: CommandForNodes, turn: _Turn) -> bool:
-        restriction = (command.obeys_constraints, command.override_domain, command.job)
+        restriction = (command.obeys_constraints, command.override_domain)
         if restriction not in turn.verdicts:
             turn.verdicts[restriction] = self._may_change(command, turn.link.node)
         return turn.verdicts[restriction]

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from google.protobuf.struct_pb2 import Struct
 
-from souverix.command_reasons import RUNNING
+from souverix.command_reasons import RUNNING, WITHDRAWN
 from souverix.state_machine import Transition, Transitions
 from souverix.v1.script_pb2 import ScriptResult
 
@@ -57,6 +57,7 @@ class DeliveryTrigger(enum.Enum):
     EXPIRY = "the command expired"
     EXPIRY_FORBIDDEN = "the command expired while changes to the node were blocked"
     CANCEL = "cancellation was requested"
+    WITHDRAW = "the command's job may no longer start it"
     REJECT = "the command is no longer allowed"
     OVERDUE = "the command's timeout has passed without a result"
 
@@ -92,6 +93,9 @@ TRANSITIONS: Final[Transitions[DeliveryState, DeliveryTrigger]] = {
     ),
     (DeliveryState.PENDING, DeliveryTrigger.CANCEL): Transition(
         DeliveryState.CANCELLED, "the command was never sent to the node", reason="CANCELLED_BEFORE_DISPATCH"
+    ),
+    (DeliveryState.PENDING, DeliveryTrigger.WITHDRAW): Transition(
+        DeliveryState.CANCELLED, "the job frees the node's slot, and issues a new command later", reason=WITHDRAWN
     ),
     (DeliveryState.PENDING, DeliveryTrigger.REJECT): Transition(
         DeliveryState.REJECTED, "a check before the dispatch failed, for example because the node is quarantined"

@@ -87,8 +87,7 @@ class CommandForNodes:
         # A repair is delivered like an edit, so overriding the constraints of its command would achieve nothing.
         if self.action.HasField("apply_desired_state"):
             return True
-        # A job checks the constraints before it issues a command.
-        return get_lane(self.action) is Lane.CHANGE and self.override_domain is None and not self.job
+        return get_lane(self.action) is Lane.CHANGE and self.override_domain is None
 
 
 def changes_node(action: command_pb2.Action) -> bool:

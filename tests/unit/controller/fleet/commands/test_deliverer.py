@@ -242,6 +242,13 @@ def test_a_job_overtakes_a_command_only_if_the_group_denies_its_permit(group: st
     assert sent_ids(core.step(ChangeAllowed(TARGET), NOW_MS)) == ([] if overtaking else ["c1"])
 
 
+def test_a_lost_command_is_not_resent_if_its_job_may_not_continue() -> None:
+    core = TickingDeliverer(TOKEN, None, lambda: 0.5, may_change=lambda command, node: False)
+    core.step(command_seen(replace(command(), action=SCRIPT, job="jobs/j"), n1=dispatched_delivery()), NOW_MS)
+    effects = core.step(link_opened("n1", "zone"), NOW_MS + 5_000)
+    assert (len(effects), cancels(effects)) == (1, [(CancelCause.NOT_RESENT, False)])
+
+
 def test_a_repair_waits_for_its_turn_and_then_blocks_nothing() -> None:
     core = deliverer()
     for seen in (numbered(1), numbered(2, REPAIR), numbered(3)):
