@@ -273,6 +273,8 @@ class _Turn:
     #: or a window that opens during the turn would let the later command go first.
     verdicts: dict[tuple[bool, str | None], bool] = field(default_factory=dict)
     has_recheck: bool = False
+    #: The redundancy group that denies the node a permit, or an empty string. None until a command has requested one.
+    blocking_group: str | None = None
 
     def has_room(self, lane: Lane) -> bool:
         """Returns whether another command may start in a lane."""
@@ -572,7 +574,13 @@ class Deliverer:
         node = turn.link.node
         if now_ms >= command.expire_ms or open_delivery.cancel_requested:
             return  # The delivery ends when the log has recovered.
-        if delivery.state is DeliveryState.PENDING and (reason := self._find_rejection(command, node)):
+        # Every result gives the node a turn, so a long queue must not be checked again each time.
+        stays_queued = delivery.reason == WAITS_FOR_EARLIER and not turn.has_room(lane)
+        if (
+            delivery.state is DeliveryState.PENDING
+            and not stays_queued
+            and (reason := self._find_rejection(command, node))
+        ):
             yield from self._transition(open_delivery, DeliveryTrigger.REJECT, now_ms, reason)
         elif not command.is_supported:
             yield from self._wait(open_delivery, "CONTROLLER_TOO_OLD")
@@ -592,16 +600,21 @@ class Deliverer:
             open_delivery.retry_ms = delivery.update_ms + RESEND_AFTER_RELINK_MS
             turn.occupancy[Lane.CHANGE if lane.changes_node else lane] += 1
         elif lane.changes_node and self._awaits_permit(command, node):
-            group = self._find_blocking_group(command, node)
-            # Unless the group denies it, the permit is about to be granted, and later changes must not overtake.
-            turn.occupancy[Lane.CHANGE] += not group
-            self._recheck_later(open_delivery, turn, now_ms)
-            yield from self._wait(open_delivery, MUST_NOT_CHANGE, group)
-            yield RequestPermit(delivery.target)
+            yield from self._wait_for_permit(open_delivery, turn, now_ms)
         else:
             turn.occupancy[lane] += 1
             turn.in_flight.append(open_delivery)
             yield from self._send(open_delivery, turn.link, now_ms)
+
+    def _wait_for_permit(self, open_delivery: _OpenDelivery, turn: _Turn, now_ms: int) -> Iterator[Effect]:
+        """Holds a change back for its redundancy group. Only the node's oldest such change requests the permit."""
+        if turn.blocking_group is None:
+            turn.blocking_group = self._find_blocking_group(open_delivery.command, turn.link.node)
+            # Unless the group denies it, the permit is about to be granted, and later changes must not overtake.
+            turn.occupancy[Lane.CHANGE] += not turn.blocking_group
+            self._recheck_later(open_delivery, turn, now_ms)
+            yield RequestPermit(open_delivery.delivery.target)
+        yield from self._wait(open_delivery, MUST_NOT_CHANGE, turn.blocking_group)
 
     def _meets_restrictions(self, command: CommandForNodes, turn: _Turn) -> bool:
         restriction = (command.obeys_constraints, command.override_domain)

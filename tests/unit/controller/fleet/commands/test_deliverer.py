@@ -5,6 +5,7 @@ from __future__ import annotations
 import uuid
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -247,6 +248,33 @@ def test_a_lost_command_is_not_resent_if_its_job_may_not_continue() -> None:
     core.step(command_seen(replace(command(), action=SCRIPT, job="jobs/j"), n1=dispatched_delivery()), NOW_MS)
     effects = core.step(link_opened("n1", "zone"), NOW_MS + 5_000)
     assert (len(effects), cancels(effects)) == (1, [(CancelCause.NOT_RESENT, False)])
+
+
+def test_only_the_oldest_command_requests_a_permit() -> None:
+    core = TickingDeliverer(
+        TOKEN,
+        None,
+        lambda: 0.5,
+        awaits_permit=lambda command, node: True,
+        find_blocking_group=lambda command, node: "g",
+    )
+    for number in range(1, 4):
+        core.step(numbered(number), NOW_MS)
+    effects = core.step(link_opened("n1", "zone"), NOW_MS)
+    assert [effect for effect in effects if isinstance(effect, RequestPermit)] == [RequestPermit(TARGET)]
+    assert states(effects) == [("n1", S.PENDING, "NODE_MUST_NOT_CHANGE")] * 3
+
+
+def test_a_long_queue_costs_a_constant_number_of_checks_and_records_per_command() -> None:
+    count, find_rejection = 30, Mock(return_value="")
+    core = TickingDeliverer(TOKEN, None, lambda: 0.5, find_rejection)
+    effects = core.step(link_opened("n1", "zone"), NOW_MS)
+    for number in range(count):
+        effects += core.step(numbered(number), NOW_MS)
+    for number in range(count):
+        effects += core.step(command_answered(S.SUCCEEDED, command_id=f"c{number}"), NOW_MS)
+    assert len(sent_ids(effects)) == count
+    assert max(find_rejection.call_count, len(states(effects))) <= 3 * count
 
 
 def test_a_repair_waits_for_its_turn_and_then_blocks_nothing() -> None:
