@@ -404,8 +404,8 @@ class Resource:
 
         edits.apply_to(spec, find_components)
 
-    def add_set(self, example: str, extra_help: str = "") -> None:
-        """Registers the `set KIND NAME` command. `extra_help` is appended to its help text."""
+    def add_set(self, example: str, extra_help: str = "", after: Callable[[Session, Any], None] | None = None) -> None:
+        """Registers the `set KIND NAME` command. See `add_action` for `extra_help` and `after`."""
 
         def run(session: Session, name: str, file: str | None, etag: str | None, **option_values: Any) -> None:
             updated_resource = self.message(name=name)
@@ -453,6 +453,8 @@ class Resource:
             reply = write() if etag else retry_on_etag_mismatch(write)
             suffix = f": {', '.join(replaced_fields).replace('_', ' ')}" if replaced_fields else ""
             self.present_write(session, reply, name, f"changed{suffix}", option_values)
+            if after is not None:
+                after(session, reply)
 
         self.add_command(
             verbs.set_,

@@ -136,6 +136,36 @@ def test_deleting_a_binding_names_the_commands_to_cancel_by_issuer(fleet: Fleet,
     assert [outcomes(root, command)["n1"] for command in (first, second, other)] == ["CANCELLED"] * 2 + ["PENDING"]
 
 
+def test_changing_a_binding_names_the_commands_of_former_operators(fleet: Fleet) -> None:
+    root, bob, eve = fleet.root, fleet.add_user("bob"), fleet.add_user("eve")
+    root.ctl("create node n1")
+    root.ctl("create role-binding global/noc --role operator --member user:bob --member user:eve")
+    fleet.advance(seconds=3)
+    commands = {user: queue(root, "n1", user) for user in (bob, eve)}
+
+    def list_named(change: str) -> list[str]:
+        warning = root.ctl(f"set role-binding global/noc {change}").err
+        return [user for user, command in commands.items() if command in warning]
+
+    assert list_named("--role domain-admin") == []
+    assert list_named("--member user:eve") == [bob]
+    assert list_named("--role viewer") == [eve]
+
+
+def test_cancelling_many_deliveries_requires_confirmation(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("souverix.cli.confirmation.MAX_NODES_WITHOUT_PROMPT", 1)
+    root = fleet.root
+    root.ctl("create node n1")
+    commands = [queue(root, "n1") for _ in range(2)]
+
+    assert "add --yes" in root.ctl("command cancel --node n1", code=ExitCode.USAGE).err
+    fleet.advance(seconds=1)
+    assert [outcomes(root, command)["n1"] for command in commands] == ["PENDING"] * 2
+    root.ctl("command cancel --node n1 --yes")
+    fleet.advance(seconds=1)
+    assert [outcomes(root, command)["n1"] for command in commands] == ["CANCELLED"] * 2
+
+
 def test_cancelling_by_node_spares_the_other_targets(fleet: Fleet, scripts: SimulatedScripts) -> None:
     root, nodes = fleet.root, [add_offline_node(fleet, scripts, name) for name in ("n1", "n2", "n3")]
     command = queue(root, "n1 n2 n3")

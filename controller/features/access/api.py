@@ -5,6 +5,7 @@ RBAC itself is enforced in `controller/auth/authorizer.py`.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any, cast
 
 from controller.auth.bindings import ROLE_BINDING, Principal
@@ -58,23 +59,45 @@ class RoleBindingMethods(ResourceMethods[access_pb2.RoleBinding]):
         """Returns whether a role binding matches the list request's member filter."""
         return not request.member or request.member in resource.spec.members
 
+    async def update(self, request: Any, caller: Caller) -> Any:
+        """Updates a role binding, and names the unfinished commands and jobs of members who stop being operators."""
+        domain, subject = self.kind.parse_name(request.binding.name)
+        old_spec = self.kind.aspect.read(self._state, domain, subject)
+        reply: access_pb2.UpdateRoleBindingResponse = await super().update(request, caller)
+        if old_spec is not None:
+            former_operators = _list_operators(old_spec) - _list_operators(reply.binding.spec)
+            await self._add_pending_work(reply, caller, domain, Role(old_spec.role), former_operators)
+        return reply
+
     async def delete(self, request: Any, caller: Caller) -> Any:
         """Deletes a role binding, and names the unfinished commands and jobs of its members."""
         domain, subject = self.kind.parse_name(request.name)
         # A deleted binding keeps its last value, so a retry also finds the members.
         spec = self.kind.aspect.read(self._state, domain, subject)
         reply: access_pb2.DeleteRoleBindingResponse = await super().delete(request, caller)
-        if spec is None or caller.via:  # The controller that the client called fills in the response.
-            return reply
+        if spec is not None:
+            await self._add_pending_work(reply, caller, domain, Role(spec.role), spec.members)
+        return reply
+
+    async def _add_pending_work(
+        self, reply: Any, caller: Caller, domain: str, role: Role, members: Collection[str]
+    ) -> None:
+        """Fills in `reply.pending_work` for the members who have lost a role in a domain."""
+        if caller.via or not members:  # The controller that the client called fills in the response.
+            return
 
         def is_affected(work: IssuedWork) -> bool:
-            is_covered = Role(spec.role) is Role.FLEET_ADMIN or self._state.authority.is_within(work.domain, domain)
-            return is_covered and any(_may_include(member, work.principal) for member in spec.members)
+            is_covered = role is Role.FLEET_ADMIN or self._state.authority.is_within(work.domain, domain)
+            return is_covered and any(_may_include(member, work.principal) for member in members)
 
         pending_work = await find_pending_work(self._replica, caller, is_affected)
         if pending_work.items:
             reply.pending_work.CopyFrom(pending_work)
-        return reply
+
+
+def _list_operators(spec: access_pb2.RoleBindingSpec) -> set[str]:
+    """Returns the members whom a binding allows to issue commands."""
+    return set(spec.members) if Role(spec.role).includes(Role.OPERATOR) else set()
 
 
 def _may_include(member: str, principal: str) -> bool:

@@ -111,7 +111,12 @@ def create_binding(session: Session, name: str, **option_values: Any) -> None:
 
 BINDINGS.add_get()
 BINDINGS.add_describe()
-BINDINGS.add_set("--member user:alice --member group:noc@corp")
+BINDINGS.add_set(
+    "--member user:alice --member group:noc@corp",
+    after=lambda session, reply: print_pending_work(
+        session, reply.pending_work, "removing the role of their issuer does not stop them"
+    ),
+)
 BINDINGS.add_delete(
     "All members of the binding lose the role. Their unfinished commands and jobs are listed, but not cancelled.",
     after=lambda session, reply: print_pending_work(
