@@ -239,7 +239,7 @@ class RuleChecker:
     def _check_reason_remains(self, request: Request, node: str, starts: list[Start]) -> None:
         truth, home = self._truth, HOMES[node]
         for start in starts:
-            for reset_s in truth.faults[Fault.KEY_RESET, node]:
+            for reset_s in truth.faults[Fault.NEW_KEY, node]:
                 is_replaced = request.issue_s < reset_s < start.run.start_s
                 is_lost = self._is_restored(home, reset_s, start.run.start_s)
                 _require(not is_replaced or is_lost, f"replaced key: {start}, after the reset at {reset_s:.2f}")

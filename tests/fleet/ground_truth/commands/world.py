@@ -302,6 +302,7 @@ class CommandWorld:
         self._record_fault(Fault.AMNESIA, node_id)
         old_disk = node.data_dir.rename(Path(tempfile.mkdtemp(dir=node.directory)))
         if self._join(node, "--replace"):
+            self._record_fault(Fault.NEW_KEY, node_id)
             self._reset_key(node_id)
         else:
             shutil.rmtree(node.data_dir, ignore_errors=True)
@@ -352,7 +353,7 @@ class CommandWorld:
             for item in list_attention_items(controller, ""):
                 if item["domain"] == domain and "confirm-membership" in item["nextStep"]:
                     controller.confirm_membership(code=None)
-                if item["domain"] == domain and "agent-key" in item["nextStep"]:
+                if item["domain"] == domain and "WRONG_KEY" in item["cause"]:
                     self._reset_key(item["resource"].rpartition("/")[2])
         for domain in self._restrictions:
             _run(self.controllers[domain], f"set domain {domain} --yes --freeze none --maintenance-window ''")
