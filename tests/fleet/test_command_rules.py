@@ -86,6 +86,23 @@ def test_a_running_script_keeps_its_groups_permit_after_its_lifetime(fleet: Flee
     assert [script_run.node for script_run in scripts.runs] == ["n1", "n2"]
 
 
+def test_an_interrupted_script_returns_its_permit_while_it_waits(fleet: Fleet, scripts: SimulatedScripts) -> None:
+    fleet.root.ctl("set domain global --redundancy-label pair --yes")
+    hosts = {}
+    for node in ("n1", "n2"):
+        scripts.add(node, "work", Behaviour(duration_s=50))
+        hosts[node] = fleet.add_node(node, settings=scripts.allow(node))
+        fleet.root.ctl("label node", node, "pair=oslo")
+    name = run(fleet, "work", "--ttl=10h")
+    fleet.advance(seconds=5)
+    fleet.root.ctl("set domain global --yes --maintenance-window", format_window(120, 180))
+    hosts["n1"].restart()
+    fleet.root.ctl("command run-script n2 --script work --ttl=1h --override-constraints=urgent")
+    fleet.advance(seconds=200)
+    assert [script_run.node for script_run in scripts.runs] == ["n1", "n2"]
+    assert get_status(fleet, name) == "DISPATCHED NODE_MUST_NOT_CHANGE"
+
+
 def test_a_script_that_takes_the_host_down_is_repeated_once(fleet: Fleet, scripts: SimulatedScripts) -> None:
     node = add_node(fleet, scripts, reboot=100)
     name = run(fleet, "reboot", "--ttl=1h")

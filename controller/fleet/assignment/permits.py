@@ -35,8 +35,14 @@ from controller.fleet.assignment.redundancy_groups import (
 from controller.fleet.assignment.report import read_latest_report
 from controller.fleet.assignment.states import StepPhase
 from controller.fleet.assignment.tracking import comparable_specs
-from controller.fleet.commands.delivery import DeliveryTarget
-from controller.fleet.commands.messages import CommandForNodes, get_delivery, get_delivery_key, get_delivery_state
+from controller.fleet.commands.delivery import MUST_NOT_CHANGE, DeliveryTarget
+from controller.fleet.commands.messages import (
+    FINISHED,
+    CommandForNodes,
+    get_delivery,
+    get_delivery_key,
+    get_delivery_state,
+)
 from controller.fleet.state_view import StateView, set_time
 from controller.fleet.supply.config_files import file_drifts
 from federation.events.aspects import LINK_STATE, NODE_SPEC
@@ -193,19 +199,23 @@ def _can_release(state_view: StateView, domain: str, node: str, changes: Changes
         return False
     if is_busy(read_latest_report(state_view, domain, subject)):
         return False
-    states = {
-        get_delivery_state(state_view, get_delivery_key(DeliveryTarget(domain, command_id, node)))
-        for command_id in permit.command_ids
-    }
-    if command_pb2.DELIVERY_STATE_DISPATCHED in states:
+    deliveries = [
+        get_delivery(state_view, DeliveryTarget(domain, command_id, node)) for command_id in permit.command_ids
+    ]
+    if any(map(_may_be_running, deliveries)):
         return False
-    is_unfinished = command_pb2.DELIVERY_STATE_PENDING in states or any(
+    is_unfinished = any(delivery.state not in FINISHED for delivery in deliveries) or any(
         permit.components.get(name) == digest for name, digest in changes.items()
     )
     # The node must have had time to report a change that it has started. A time in the future was written by a leader
     # whose clock was ahead, and must not block the group.
     elapsed_ms = min(abs(now_ms - time.ToMilliseconds()) for time in (permit.grant_time, link.since))
     return elapsed_ms >= (IDLE_TIMEOUT_MS if is_unfinished else REACTION_MS)
+
+
+def _may_be_running(delivery: command_pb2.Delivery) -> bool:
+    """A command waits to be resent only if its agent is not running it, and then needs a new permit."""
+    return delivery.state == command_pb2.DELIVERY_STATE_DISPATCHED and delivery.reason != MUST_NOT_CHANGE
 
 
 def awaits_permit(state_view: StateView, command: CommandForNodes, node: str, now_ms: int) -> bool:
