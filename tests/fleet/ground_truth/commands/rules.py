@@ -72,7 +72,7 @@ class RuleChecker:
     def _check_never_ran(self, request: Request, node: str, starts: list[Start]) -> None:
         """A run needs a command of which no controller ever said that it never ran."""
         claims = list(self._iter_claims(request, node))
-        denials = {claim.command.id: (view, claim) for view, claim in claims[::-1] if claim.state in NEVER_RAN}
+        denials = {claim.command.id: (view, claim) for view, claim in claims[::-1] if _denies_run(request, claim)}
         if starts and denials and all(claim.command.id in denials for _, claim in claims):
             view, claim = next(iter(denials.values()))
             raise FalseClaim(f"never ran: {_describe(view, claim)}, but the truth is {starts[0]}\n{claim.delivery}")
@@ -102,8 +102,8 @@ class RuleChecker:
             case "FAILED":
                 return any(not start.has_succeeded for start in ended) or self._is_restart_disturbed(request, node)
             case "CANCELLED":
-                is_withdrawn = claim.delivery.reason == "WITHDRAWN" and self._is_restart_disturbed(request, node)
-                return request.cancel_s <= view.time_s or is_withdrawn
+                may_withdraw = request.is_job or self._is_restart_disturbed(request, node)
+                return request.cancel_s <= view.time_s or (may_withdraw and claim.delivery.reason == "WITHDRAWN")
             case "EXPIRED":
                 has_expired = request.issue_s + min(request.ttl_s, request.node_timeout_s) <= view.time_s
                 return has_expired and not self._is_declared_upstream(request, view, claim)
@@ -114,7 +114,7 @@ class RuleChecker:
                     or truth.has_fault(Fault.REVOCATION, request.user, before_s=view.time_s)
                     or truth.has_fault(Fault.KEY_RESET, node, request.issue_s, view.time_s)
                     or node in request.mistaken_nodes
-                    or (request.is_at_most_once and truth.has_fault(Fault.LOSS, node, before_s=view.time_s))
+                    or (claim.delivery.reason == "NOT_STARTED" and self._may_be_lost(request, node))
                 )
         return True
 
@@ -301,7 +301,7 @@ class RuleChecker:
                 truth.has_fault(fault, name, since_s) for fault in (Fault.AMNESIA, Fault.KEY_RESET) for name in nodes
             )
             or any(self._is_restored(domain, since_s) for domain in (request.origin, *(HOMES[name] for name in nodes)))
-            or (request.is_at_most_once and truth.has_fault(Fault.LOSS, node))
+            or self._may_be_lost(request, node)
         )
 
     def _check_has_run(self, request: Request, node: str) -> None:
@@ -309,7 +309,9 @@ class RuleChecker:
         if request.kind is Kind.PING:
             has_run = any(claim.state == "SUCCEEDED" for _, claim in self._iter_claims(request, node))
         else:
-            has_run = any(not start.was_interrupted for start in starts) or len(starts) >= 2 - request.is_at_most_once
+            # A job withdraws the repeat if the node may no longer be changed.
+            attempt_count = 1 if request.is_at_most_once or request.is_job else 2
+            has_run = any(not start.was_interrupted for start in starts) or len(starts) >= attempt_count
         _require(has_run, f"at rest: {request.label} has not run on {node}: {[str(start) for start in starts]}")
 
     # Lookups.
@@ -322,12 +324,25 @@ class RuleChecker:
         views = (view for view in reversed(self._views) if view.observer == HOMES[node] and view.time_s < time_s)
         return next(views, None)
 
+    def _may_be_lost(self, request: Request, node: str) -> bool:
+        """Returns whether the only attempt of an at-most-once command may have been sent in vain.
+
+        An agent whose state was reverted closes its first connection. After a restore, the controller can send a change
+        while another is running, and the agent then holds it back.
+        """
+        is_unreliable = any(self._truth.has_fault(fault, node) for fault in (Fault.LOSS, Fault.AMNESIA))
+        return request.is_at_most_once and (is_unreliable or self._is_restored(HOMES[node], -math.inf))
+
     def _is_restart_disturbed(self, request: Request, node: str) -> bool:
         """Returns whether a restart may have been interrupted. Its run is only one instant of the command."""
         return request.kind is Kind.RESTART and self._truth.has_fault(Fault.STOP, node, request.issue_s)
 
     def _is_restored(self, domain: str, after_s: float, before_s: float = math.inf) -> bool:
         return self._truth.has_fault(Fault.RESTORE, domain, after_s, before_s)
+
+
+def _denies_run(request: Request, claim: Claim) -> bool:
+    return claim.state in NEVER_RAN or (request.is_job and claim.delivery.reason == "WITHDRAWN")
 
 
 def _has_result(start: Start, claim: Claim) -> bool:
