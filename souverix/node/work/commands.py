@@ -321,8 +321,7 @@ class Commands:
             state = command_pb2.DELIVERY_STATE_DISPATCHED
             command.notice = Result(command_id=command_id, state=state, reason=RUNNING, timeout=script.timeout)
             self.notify(command_id)
-        result = await self._perform(command, handler, entry.receive_us)
-        await self._retry(command_id, lambda: self._store(entry, result))
+        await self._perform(command, handler, entry)
 
     def _get_remaining_s(self, command: _Command) -> float:
         return command.receive_s + command.lifetime_s - self._clock.monotonic_s()
@@ -348,10 +347,10 @@ class Commands:
         self._log.info("command_accepted", command=frame.command_id, attempt=frame.attempt)
         return entry
 
-    async def _perform(self, command: _Command, handler: ActionHandler, receive_us: int) -> Result:
-        """Runs a command whose start is recorded, and returns its result. Raises CommandRejected."""
+    async def _perform(self, command: _Command, handler: ActionHandler, entry: LedgerEntry) -> None:
+        """Runs a command whose start is recorded, and records its result. Raises CommandRejected."""
         frame = command.frame
-        invocation = Invocation(frame.action, receive_us, frame.max_result_bytes, command.cancelled)
+        invocation = Invocation(frame.action, entry.receive_us, frame.max_result_bytes, command.cancelled)
         attributes = {"souverix.command.id": frame.command_id, "souverix.node": self._node}
         parent = parse(frame.traceparent)
         with self.telemetry.span("command.run", kind="CONSUMER", parent=parent, attributes=attributes) as span:
@@ -367,7 +366,8 @@ class Commands:
                 span.set_error(type(failure).__name__)
                 reason = INTERRUPTED if isinstance(failure, ScriptInterrupted) else ""
                 result = Result(state=command_pb2.DELIVERY_STATE_FAILED, reason=reason, error_message=str(failure))
-            return self._complete(frame.command_id, result, span.context or parent)
+            result = self._complete(frame.command_id, result, span.context or parent)
+            await self._retry(frame.command_id, lambda: self._store(entry, result))
 
     async def _watch_postponement(self, command: _Command) -> NoReturn:
         """Withdraws a running command if a hook postpones it and it may not wait. Runs until cancelled."""
