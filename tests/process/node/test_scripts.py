@@ -72,7 +72,8 @@ class Node:
 
     async def start_family(self, cancelled: asyncio.Event | None = None) -> asyncio.Task[ScriptResult]:
         task = asyncio.create_task(self.run(cancelled))
-        await until(self.is_ready)
+        await until(lambda: self.is_ready() or task.done())
+        assert self.is_ready(), task.result()
         return task
 
     def is_ready(self) -> bool:
@@ -109,10 +110,16 @@ def node(request: pytest.FixtureRequest, directory: Path) -> Iterator[Node]:
         return
     with subprocess.Popen([sys.executable, "-m", "souverix.node.updates", file, state_dir]) as node.service:
         try:
-            wait_until((get_service_directory(state_dir) / SOCKET_FILE).exists, "the service listens")
+            wait_until(lambda: _is_listening(get_service_directory(state_dir)), "the service listens")
             yield node
         finally:
             node.service.terminate()
+
+
+def _is_listening(service_directory: Path) -> bool:
+    """The socket's file exists before the service listens on it, so only a connection shows that."""
+    with socket.socket(socket.AF_UNIX) as probe:
+        return probe.connect_ex(str(service_directory / SOCKET_FILE)) == 0
 
 
 async def test_a_failed_script_returns_its_output_and_exit_code(node: Node) -> None:
