@@ -107,8 +107,7 @@ def draft_pin(
         time=timestamp(proposal.wall_ms),
         encryption_key=encryption_key if encryption_key.public_key else None,
     )
-    if (previous := _read_agent_key(proposal, domain, node)) is not None and previous.reset_count:
-        pin.reset_count = previous.reset_count
+    if (previous := _read_agent_key(proposal, domain, node)) is not None and previous.HasField("reset_time"):
         pin.reset_time.CopyFrom(previous.reset_time)
     details = {"key_id": key_id}
     if certificate_owner is not None:
@@ -217,7 +216,7 @@ def draft_key_release(context: WriteContext, domain: str, subject: str, reason: 
     pin, now = _read_agent_key(proposal, domain, node), timestamp(proposal.wall_ms)
     if pin is None or not pin.public_key:
         return False
-    released_key = reconnect_pb2.AgentKey(reason=reason, time=now, reset_count=pin.reset_count + 1, reset_time=now)
+    released_key = reconnect_pb2.AgentKey(reason=reason, time=now, reset_time=now)
     context.write(domain, subject, AGENT_KEY, released_key)
     draft_resolution(
         proposal,

@@ -29,7 +29,7 @@ from controller.fleet.commands.messages import (
     iter_command_records,
     list_targets,
 )
-from controller.fleet.commands.rejections import count_key_resets
+from controller.fleet.commands.rejections import read_key_resets
 from controller.fleet.commands.targets import resolve_targets
 from controller.fleet.resource import JOB_KIND
 from controller.fleet.state_view import StateView
@@ -109,7 +109,7 @@ class CommandService(ServicePart):
             wait_ms,
             certificate=caller.certificate,
             key_resets={
-                domain: count_key_resets(self._state, domain, nodes) for domain, nodes in nodes_by_domain.items()
+                domain: read_key_resets(self._state, domain, nodes) for domain, nodes in nodes_by_domain.items()
             },
         )
 

@@ -16,7 +16,7 @@ from google.protobuf.message import Message
 from controller.fleet.commands.decommission_steps import NODE_STEPS, build_step_command, extract_evidence
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import get_command_subject, get_delivery
-from controller.fleet.commands.rejections import count_key_resets
+from controller.fleet.commands.rejections import read_key_resets
 from controller.fleet.lifecycle.decommissioning import decommission_start_ms, next_step
 from controller.fleet.lifecycle.stages import LifecycleTrigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
@@ -110,7 +110,7 @@ class DecommissionReconciler(Reconciler[str]):
         command = build_step_command(node, step, start_ms, self.controller_id, self.replica.steady_clock.now_ms())
         command_key = Key(key.domain, get_command_subject(command.command_id), COMMAND)
         if state_view.winner(command_key) is None:
-            command.agent_key_resets.update(count_key_resets(state_view, key.domain, [node]))
+            command.agent_key_resets.update(read_key_resets(state_view, key.domain, [node]))
             return _DecommissionAction(key, (command_key, command), None, {})
         delivery = get_delivery(state_view, DeliveryTarget(key.domain, command.command_id, node))
         is_done = delivery.state == command_pb2.DELIVERY_STATE_SUCCEEDED

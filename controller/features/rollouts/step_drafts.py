@@ -16,7 +16,7 @@ from controller.fleet.assignment.states import BROKEN_PHASES, UNAVAILABLE
 from controller.fleet.assignment.stepping import StartResult, start_job_step, start_step
 from controller.fleet.commands.issuing import MAX_TTL_S, derive_command_id
 from controller.fleet.commands.messages import get_command_subject
-from controller.fleet.commands.rejections import count_key_resets
+from controller.fleet.commands.rejections import read_key_resets
 from controller.fleet.commands.script_results import choose_result_limit
 from controller.fleet.connectivity.schedule import max_connection_gap_ms
 from controller.fleet.lifecycle.transitions import accepts_desired_state
@@ -128,7 +128,7 @@ def start_job_steps(
         reason=job.name,
         job=job.name,
         issuer_certificate=job.issuer_certificate,
-        agent_key_resets=count_key_resets(proposal, domain, nodes, before_ms=job.create_ms),
+        agent_key_resets=read_key_resets(proposal, domain, nodes, before_ms=job.create_ms),
         max_result_bytes=min(job.spec.max_result_bytes, choose_result_limit(max(known_count, len(nodes)))),
     )
     proposal.write(domain, get_command_subject(command_id), COMMAND, command, principal=principal)

@@ -1,10 +1,11 @@
 """Rejects a queued command that has outlived its reason: its issuer was revoked, or its node has another agent key.
 
-A command records how often each target's key had been reset, as far as the issuing controller knew. It is rejected if
-the node's controller knows of more resets. This needs no clock, and holds across an air gap: if a site replaces a node
-while a command is on its way, the replacement does not run it. Pinning the first key is not a reset.
+A command records the latest reset of each target's key that the issuing controller knew of. It is rejected if the
+node's controller has another one. A reset's time only identifies it, because a counter could repeat after a restore.
+This holds across an air gap: if a site replaces a node while a command is on its way, the replacement does not run it.
+Pinning the first key is not a reset.
 
-A job selects its nodes later, and cannot record a count for each. Its commands therefore compare the time of a node's
+A job selects its nodes later, and cannot record a reset for each. Its commands therefore compare the time of a node's
 latest reset with the job's creation time.
 """
 
@@ -23,7 +24,7 @@ ISSUER_REVOKED: Final = "ISSUER_REVOKED"
 AGENT_KEY_REPLACED: Final = "AGENT_KEY_REPLACED"
 
 
-def count_key_resets(
+def read_key_resets(
     state_view: StateView, domain: str, nodes: Iterable[str], before_ms: int | None = None
 ) -> dict[str, int]:
     """Returns `CommandRecord.agent_key_resets` for a new command to `nodes`.
@@ -31,12 +32,14 @@ def count_key_resets(
     For a job's command, `before_ms` is the job's creation time in milliseconds since the epoch. A node whose key was
     reset since then is omitted, so that its delivery is rejected.
     """
-    keys = ((node, AGENT_KEY.read(state_view, domain, f"nodes/{node}")) for node in nodes)
-    return {
-        node: key.reset_count
-        for node, key in keys
-        if key is not None and key.reset_count and (before_ms is None or key.reset_time.ToMilliseconds() < before_ms)
-    }
+    resets_ms = ((node, _read_reset_ms(state_view, domain, node)) for node in nodes)
+    return {node: reset_ms for node, reset_ms in resets_ms if reset_ms and (before_ms is None or reset_ms < before_ms)}
+
+
+def _read_reset_ms(state_view: StateView, domain: str, node: str) -> int:
+    """Returns when a node's agent key was last reset, in milliseconds since the epoch, or 0 if it never was."""
+    key = AGENT_KEY.read(state_view, domain, f"nodes/{node}")
+    return key.reset_time.ToMilliseconds() if key is not None and key.HasField("reset_time") else 0
 
 
 class Rejections:
@@ -53,5 +56,5 @@ class Rejections:
             self._is_revoked[record] = is_revoked(self._state_view, command.issuer_certificate)
         if self._is_revoked[record]:
             return ISSUER_REVOKED
-        key = AGENT_KEY.read(self._state_view, command.domain, f"nodes/{node}")
-        return AGENT_KEY_REPLACED if key and key.reset_count > command.agent_key_resets.get(node, 0) else ""
+        reset_ms = _read_reset_ms(self._state_view, command.domain, node)
+        return AGENT_KEY_REPLACED if reset_ms and reset_ms != command.agent_key_resets.get(node) else ""

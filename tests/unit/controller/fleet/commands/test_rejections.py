@@ -14,7 +14,7 @@ from controller.auth.identities import ClientIdentity
 from controller.fleet.commands.cancellations import read_cancellations
 from controller.fleet.commands.issuing import build_command_records
 from controller.fleet.commands.messages import command_from_record
-from controller.fleet.commands.rejections import AGENT_KEY_REPLACED, ISSUER_REVOKED, Rejections, count_key_resets
+from controller.fleet.commands.rejections import AGENT_KEY_REPLACED, ISSUER_REVOKED, Rejections, read_key_resets
 from controller.fleet.revocation.targets import CertificateRef, revocation_subject
 from controller.fleet.trust import DomainTrust, WithdrawnCa
 from federation.events.aspects import AGENT_KEY, COMMAND_CANCEL, REVOCATION
@@ -95,19 +95,19 @@ def test_only_a_reset_that_the_issuer_did_not_know_rejects_a_command(root: Memor
         key = reconnect_pb2.AgentKey(public_key=b"k", **fields)
         root.submit(lambda p: p.write("zone", "nodes/n1", AGENT_KEY, key, principal="controller:c"))
 
-    def count(before_ms: int | None = None) -> dict[str, int]:
-        return count_key_resets(root.state, "zone", ["n1"], before_ms)
+    def read_resets(before_ms: int | None = None) -> dict[str, int]:
+        return read_key_resets(root.state, "zone", ["n1"], before_ms)
 
-    unenrolled = count()
+    unenrolled = read_resets()
     write_key()
     assert not find_rejection(root, agent_key_resets=unenrolled)
-    write_key(reset_count=1, reset_time={"seconds": 5})
-    after_first_reset = count()
+    write_key(reset_time={"seconds": 5})
+    after_first_reset = read_resets()
     assert find_rejection(root, agent_key_resets=unenrolled) == AGENT_KEY_REPLACED
     assert not find_rejection(root, agent_key_resets=after_first_reset)
-    assert find_rejection(root, agent_key_resets=count(before_ms=5000)) == AGENT_KEY_REPLACED
-    assert not find_rejection(root, agent_key_resets=count(before_ms=5001))
-    write_key(reset_count=2, reset_time={"seconds": 1})  # The clock does not matter.
+    assert find_rejection(root, agent_key_resets=read_resets(before_ms=5000)) == AGENT_KEY_REPLACED
+    assert not find_rejection(root, agent_key_resets=read_resets(before_ms=5001))
+    write_key(reset_time={"seconds": 1})  # The clock does not matter.
     assert find_rejection(root, agent_key_resets=after_first_reset) == AGENT_KEY_REPLACED
 
 
