@@ -18,7 +18,11 @@ from souverix.node.storage.statedir import Database, Row
 from souverix.state_machine import Transition, Transitions
 
 PURGE_SKEW_S = 3600
-"""How long an entry is kept after its command expires, so that a backward clock jump cannot make it run twice."""
+"""How long an entry is kept after its command expires, to allow for small corrections of the wall clock."""
+
+MIN_ENTRIES = 256
+"""How many of the newest entries are always kept. A restored controller can resend a finished command, and a large step
+of the wall clock must not make the agent forget it."""
 
 MAX_ENTRIES = 10_000
 """Maximum number of entries. A finished entry takes about 1 KB."""
@@ -80,9 +84,12 @@ class LedgerEntry:
 class Ledger:
     """One node's command ledger. Every method raises StateUnavailable on a disk error, and writes durably."""
 
-    def __init__(self, database: Database, node: str, max_entries: int = MAX_ENTRIES) -> None:
+    def __init__(
+        self, database: Database, node: str, min_entries: int = MIN_ENTRIES, max_entries: int = MAX_ENTRIES
+    ) -> None:
         self._database = database
         self._node = node
+        self._min_entries = min_entries
         self._max_entries = max_entries
 
     def find(self, command_id: str) -> LedgerEntry | None:
@@ -176,14 +183,17 @@ class Ledger:
     def purge(self, now_us: int, *, acknowledged_only: bool = True) -> int:
         """Deletes finished entries that expired more than PURGE_SKEW_S ago, and returns their count.
 
-        A later redelivery does not run, because the command has expired. Unacknowledged results are deleted only if
-        `acknowledged_only` is false.
+        A later redelivery does not run, because the command has expired. The newest `min_entries` entries are kept.
+        Unacknowledged results are deleted only if `acknowledged_only` is false.
         """
         return self._database.write(
-            "DELETE FROM command WHERE node = ? AND state = 'FINISHED' AND expire_us < ? AND acknowledged >= ?",
+            "DELETE FROM command WHERE node = ? AND state = 'FINISHED' AND expire_us < ? AND acknowledged >= ? "
+            "AND entry <= (SELECT entry FROM command WHERE node = ? ORDER BY entry DESC LIMIT 1 OFFSET ?)",
             self._node,
             now_us - PURGE_SKEW_S * US_PER_S,
             int(acknowledged_only),
+            self._node,
+            self._min_entries,
         )
 
 

@@ -18,7 +18,7 @@ PURGED_FROM_US = LATER_US + PURGE_SKEW_S * US_PER_S + 1
 
 @pytest.fixture
 def ledger(tmp_path: Path) -> Ledger:
-    return Ledger(open_database(tmp_path), NODE)
+    return Ledger(open_database(tmp_path), NODE, min_entries=2)
 
 
 def record(ledger: Ledger, *command_ids: str, now_us: int = NOW_US) -> None:
@@ -83,8 +83,17 @@ def test_acknowledged_entries_are_removed_after_expiry_plus_skew(ledger: Ledger)
     assert [bool(ledger.find(name)) for name in ("confirmed", "unconfirmed", "waiting")] == [False, True, True]
 
 
+def test_a_clock_step_does_not_remove_the_newest_entries(ledger: Ledger) -> None:
+    record(ledger, "a", "b", "c")
+    for command_id in "abc":
+        finish(ledger, command_id)
+        ledger.acknowledge(command_id)
+    record(ledger, "d", now_us=PURGED_FROM_US)
+    assert [bool(ledger.find(name)) for name in "abcd"] == [False, True, True, True]
+
+
 def test_full_ledger_evicts_only_expired_entries(tmp_path: Path) -> None:
-    ledger = Ledger(open_database(tmp_path), NODE, max_entries=2)
+    ledger = Ledger(open_database(tmp_path), NODE, min_entries=1, max_entries=2)
     record(ledger, "a", "b")
     finish(ledger, "a")
     with pytest.raises(DiskUnwritable, match="ledger is full"):
