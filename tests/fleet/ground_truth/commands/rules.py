@@ -171,8 +171,15 @@ class RuleChecker:
         # A job also waits for its waves and its budget.
         if older.is_job or (newer.is_emergency and not older.is_emergency):
             return
+        # A command that had finished was not waiting. `_check_repeats` decides whether it may run again.
+        older_starts = self._truth.list_starts(older, node)
+        if any(not start.was_interrupted and start.end_s <= earlier.run.start_s for start in older_starts):
+            return
         view = self._find_home_view(node, earlier.run.start_s)
-        was_known = older.origin in (newer.origin, HOMES[node]) or (view and view.get_claims(older.label, node))
+        # After a restore, only the controller's own answer shows that it still has the older command.
+        may_be_lost = self._is_restored(older.origin, older.issue_s, earlier.run.start_s)
+        has_arrived = older.origin in (newer.origin, HOMES[node]) and not may_be_lost
+        was_known = has_arrived or (view and view.get_claims(older.label, node))
         _require(not was_known, f"order: {earlier} has overtaken {later}")
 
     def _check_not_blocked(self, request: Request, node: str, starts: list[Start]) -> None:
