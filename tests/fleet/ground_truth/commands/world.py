@@ -165,7 +165,9 @@ class CommandWorld:
 
     def _has_unknown_reset(self, request: Request, node_id: str) -> bool:
         reset_times_s = self.truth.faults[Fault.KEY_RESET, node_id]
-        if not reset_times_s or request.origin == HOMES[node_id]:
+        # A restore can make even the node's own controller forget a reset, until its parent returns the event.
+        is_first_hand = request.origin == HOMES[node_id] and not self.truth.has_fault(Fault.RESTORE, request.origin)
+        if not reset_times_s or is_first_hand:
             return False
         known_ms = self.controllers[request.origin].node(node_id).agent_key.reset_time.ToMilliseconds()
         return time.time() - known_ms / 1000 > time.monotonic() - reset_times_s[-1] + 0.5
