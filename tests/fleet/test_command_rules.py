@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from souverix.v1 import command_pb2
+from tests.fleet.applications import Application, Applications
 from tests.fleet.fleet import RECONNECT_TIME_S, Fleet
 from tests.fleet.runtime import Host
 from tests.fleet.scripts import Behaviour, Ending, SimulatedScripts
@@ -110,6 +111,20 @@ def test_a_script_that_takes_the_host_down_is_repeated_once(fleet: Fleet, script
         fleet.advance(seconds=4)
         node.restart()
     assert (get_status(fleet, name), len(scripts.runs)) == ("FAILED INTERRUPTED", 2)
+
+
+def test_a_restart_does_not_start_from_disk_after_a_reboot(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    restarts: list[str] = []
+    application = Application(on_restart=lambda: restarts.append("app"))
+    node = fleet.add_node("n1", settings=Applications(monkeypatch).add("n1", application))
+    name = fleet.root.ctl("command restart n1 --component app --at-most-once -o json").json["command"]["name"]
+    fleet.advance(seconds=0.1)
+    assert (get_status(fleet, name), restarts) == ("DISPATCHED", [])
+    node.kill()
+    fleet.advance(seconds=30)
+    node.start()
+    fleet.advance(seconds=30)
+    assert (get_status(fleet, name), restarts) == ("CANCELLED WITHDRAWN", [])
 
 
 def test_cancelling_stops_a_script_and_keeps_its_output(fleet: Fleet, scripts: SimulatedScripts) -> None:

@@ -16,6 +16,7 @@ new target starts that rollback early, but never interrupts a verb.
 
 from __future__ import annotations
 
+import fcntl
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -42,6 +43,7 @@ from souverix.node.updates.group import GroupMember, UpdateGroup
 from souverix.node.updates.records import (
     HEARTBEAT_FILE,
     RECORD_FILE,
+    RESTART_LOCK_FILE,
     RUNNING_FILE,
     TARGET_FILE,
     ComponentRecord,
@@ -302,6 +304,7 @@ class Component:
 
     def _stage(self, update: Update, group: UpdateGroup) -> float:
         """Stages an update, and moves on to APPLYING once its group and the before-change hooks allow it."""
+        self._withdraw_abandoned_restart()
         target = self._target or update.target
         is_replaced = target.key != update.target.key or target.attempt not in ("", update.target.attempt)
         if failed_update := group.find_member_failure():
@@ -327,11 +330,24 @@ class Component:
         if not group.has_started:
             if reason := self.run_before_change_hook() or group.run_before_change_hooks():
                 return self._postpone(update, reason, TEMPFAIL_RETRY_S, MAX_TEMPFAIL_S)
-            if self._reload_target():  # The update may have been withdrawn while the hooks ran.
+            # The update may have been withdrawn while the hooks ran.
+            if self._reload_target() or self._withdraw_abandoned_restart():
                 return 0.0
         # Exclude waiting time, because the controller uses update durations to estimate future updates.
         start_us = self._wall_us() if update.reason else update.start_us
         return self._advance_state(replace(update, reason="", start_us=start_us), StateOutcome.DONE)
+
+    def _withdraw_abandoned_restart(self) -> bool:
+        """Drops the target if it is a restart for which the agent no longer waits. Returns whether it did."""
+        if self._target is None or not self._target.is_restart:
+            return False
+        try:
+            with self._agent_files.open(RESTART_LOCK_FILE) as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except (BlockingIOError, FileNotFoundError):
+            return False
+        self._target = self._target.persistent or Target()
+        return True
 
     def _postpone(self, update: Update, reason: str, pause_s: float, timeout_s: float) -> float:
         """Postpones a staged update by `pause_s`, and fails it once it has waited longer than `timeout_s`."""

@@ -30,6 +30,10 @@ T = TypeVar("T")
 TARGET_FILE = "target.json"
 RECORD_FILE = "record.json"
 
+RESTART_LOCK_FILE = "restart.lock"
+"""The agent locks this file while it waits for a restart. A restart starts only under that lock, so that a target file
+cannot start one after the agent has stopped, or after a reboot."""
+
 RESTART_PREFIX = "restart "
 """The `Target.command` prefix of a target that restarts the component without changing it."""
 

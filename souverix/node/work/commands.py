@@ -165,7 +165,7 @@ class Commands:
         for entry in self.ledger.list_entries(EntryState.RUNNING):
             result = _AGENT_STOPPED
             if entry.component:
-                # The updater service would otherwise start a postponed restart on its own.
+                # The updater service may have started the restart just before the agent stopped.
                 self._components.withdraw_command(_STOPPED_BEFORE_CHANGE.error_message)
                 if await self._components.confirm_restart_withdrawn(entry.component, str(entry.receive_us)):
                     result = _STOPPED_BEFORE_CHANGE

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import takewhile
 from pathlib import Path
-from typing import TypeVar
+from typing import BinaryIO, TypeVar
 
 from souverix.files import write_durably
 from souverix.node.clock import timestamp, wait_for_any
@@ -24,6 +24,7 @@ from souverix.node.logs import EventLog
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, PAYLOADS_DIRECTORY, ComponentSettings
 from souverix.node.updates.records import (
     HEARTBEAT_FILE,
+    RESTART_LOCK_FILE,
     RESTART_PREFIX,
     ComponentRecord,
     Target,
@@ -267,6 +268,21 @@ class Components:
             DiskUnwritable: If the target cannot be written.
             UpdateFailed: If the update cannot be attempted now. The target is withdrawn, so it does not run later.
         """
+        with self._lock_restart(name) if target.is_restart else contextlib.nullcontext():
+            return await self._update_to(name, target)
+
+    def _lock_restart(self, name: str) -> BinaryIO:
+        """Locks a component's `RESTART_LOCK_FILE` until the returned file is closed. Raises DiskUnwritable."""
+        directory = self._directory / name
+        try:
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            lock = (directory / RESTART_LOCK_FILE).open("ab")
+        except OSError as error:
+            raise DiskUnwritable(f"failed to write to {directory}: {error.strerror}") from error
+        fcntl.flock(lock, fcntl.LOCK_SH)  # The updater service holds this lock only to probe it.
+        return lock
+
+    async def _update_to(self, name: str, target: Target) -> Update | None:
         self._withdrawal_reasons.pop(name, None)
         self.set_target(name, target)
         last_alive_s = time.monotonic()
