@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, BinaryIO, TextIO
 
@@ -31,6 +32,7 @@ from souverix.join.errors import JoinRejected, JoinUnavailable
 from souverix.join.listener import PinnedRoots, VerifiedController, call_join_method, call_token_issuer
 from souverix.join.pending_key import load_or_create_pending_key
 from souverix.join.token import Token, read_token_options, token_options
+from souverix.settings.addresses import parse_host, split_addresses
 from souverix.settings.commands import StrictCommand
 from souverix.settings.options import option
 from souverix.trust.anchors import get_ca_refs
@@ -43,6 +45,14 @@ from souverix.trust.keys import TlsKey
 from souverix.v1 import enrollment_pb2
 
 
+def _parse_addresses(context: object, parameter: object, values: Sequence[str]) -> tuple[str, ...]:
+    addresses = split_addresses(context, parameter, values)
+    for address in addresses:
+        if not parse_host(address):
+            raise click.BadParameter(f"{address!r} is not HOST:PORT")
+    return addresses
+
+
 @click.command("join", cls=StrictCommand, short_help="Join a federation as a child controller or a replica.")
 @token_options
 @option(
@@ -51,6 +61,20 @@ from souverix.v1 import enrollment_pb2
     "required to import the first bundle or to start the first sync. May be repeated.",
     "admins",
     multiple=True,
+)
+@option(
+    "--enrollment HOST:PORT[,…]",
+    "Enrollment addresses of the controller that issued the token, such as its load balancer. Default: from the token.",
+    "enrollment_addresses",
+    multiple=True,
+    callback=_parse_addresses,
+)
+@option(
+    "--parent HOST:PORT[,…]",
+    "Addresses at which this controller syncs with its parent. Default: those that the parent advertises.",
+    "parent_addresses",
+    multiple=True,
+    callback=_parse_addresses,
 )
 @option(
     "--request-out FILE",
@@ -73,6 +97,8 @@ def join_command(
     token: str,
     token_file: TextIO | None,
     admins: tuple[str, ...],
+    enrollment_addresses: tuple[str, ...],
+    parent_addresses: tuple[str, ...],
     request_out: Path | None,
     answer: BinaryIO | None,
     member_port: int,
@@ -98,7 +124,11 @@ def join_command(
         raise click.UsageError("--request-out and --answer are mutually exclusive")
     with report_errors():
         join_token = read_token_options(token, token_file)
+        if enrollment_addresses:
+            join_token.details.enrollment_addresses[:] = enrollment_addresses
         if join_token.details.kind == enrollment_pb2.ENROLLMENT_KIND_REPLICA:
+            if parent_addresses:
+                raise click.UsageError("--parent does not apply to a replica, which inherits its controller's parent")
             if admins:
                 raise click.UsageError(
                     "--admin does not apply to a replica, which inherits its controller's administrators"
@@ -131,6 +161,8 @@ def join_command(
                 if answer is not None
                 else asyncio.run(request_child_grant(join_token, request, installation.wait_s))
             )
+            if parent_addresses:
+                grant.parent_addresses[:] = parent_addresses
             installation.write_keys(signer, *verify_grant(grant, join_token, key))
             if grant.HasField("replacement"):
                 _start_replacement(installation, grant.replacement, by_file=answer is not None)
@@ -282,6 +314,5 @@ async def wait_until_in_sync(token: Token, wait_s: float) -> None:
     if not await call_token_issuer(token, wait, wait_s):
         raise JoinUnavailable(
             f"{token.details.name} has joined and is running, but is not in sync with {token.domain} "
-            f"after {wait_s:g} s. Run `souverix-controller doctor` to check its connection to "
-            f"{', '.join(token.details.addresses)}"
+            f"after {wait_s:g} s. Run `souverix-controller doctor` to check its connection to the parent"
         )

@@ -14,8 +14,9 @@ from souverix.join.token import MAX_FILE_CHARACTERS, find_token
 from souverix.node.errors import SettingsInvalid, StateUnavailable
 from souverix.node.link.addresses import AddressBook
 from souverix.node.link.joining import enroll_into_directory, load_pinned_roots, recover_in_directory
-from souverix.node.settings import Settings, load_settings, split_addresses
+from souverix.node.settings import Settings, load_settings
 from souverix.node.storage.state_format import check_state_format
+from souverix.settings.addresses import split_addresses
 from souverix.settings.commands import StrictCommand
 from souverix.settings.options import combined, option
 from souverix.tpm.errors import TpmError

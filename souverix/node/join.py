@@ -22,10 +22,11 @@ from souverix.join.token import Token, read_token_options, token_options
 from souverix.node.enroll import ensure_tpm_certificate, tpm_options
 from souverix.node.errors import SettingsInvalid
 from souverix.node.link.joining import enroll_into_directory, find_own_controller, load_pinned_roots
-from souverix.node.settings import load_settings, split_addresses
+from souverix.node.settings import load_settings
 from souverix.node.status import is_running, link_status
 from souverix.node.storage.state_format import check_state_format
 from souverix.node.updates.pin_files import pins_file_path
+from souverix.settings.addresses import split_addresses
 from souverix.settings.applications import UPDATERS
 from souverix.settings.commands import StrictCommand
 from souverix.settings.options import option

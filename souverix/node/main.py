@@ -27,11 +27,11 @@ from souverix.node.settings import (
     DEFAULT_REPORT_INTERVAL_S,
     RELAY_REQUIRES,
     load_settings,
-    split_addresses,
 )
 from souverix.node.status import find_startup_problem, format_status, link_status, read_status
 from souverix.node.version import AGENT_VERSION
 from souverix.node.work.event_socket import DEFAULT_SOCKET, SEVERITIES, send_event
+from souverix.settings.addresses import split_addresses
 from souverix.settings.commands import DeferredCommand, DeferringGroup
 from souverix.settings.options import combined, option
 from souverix.trust.channels import tpm_channel_count

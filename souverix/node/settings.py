@@ -7,7 +7,7 @@ commands.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any
@@ -261,8 +261,3 @@ def get_listen_addresses(settings: Settings) -> dict[str, str]:
         "telemetry.prometheus_address": settings.telemetry.prometheus_address,
     }
     return {setting: address for setting, address in addresses.items() if address}
-
-
-def split_addresses(_context: object, _option: object, values: Sequence[str]) -> tuple[str, ...]:
-    """Parses a command-line option whose addresses may be repeated or comma-separated."""
-    return tuple(part.strip() for word in values for part in word.split(",") if part.strip())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import combinations
 from typing import Annotated
 from urllib.parse import urlsplit
@@ -24,6 +24,11 @@ def parse_host(address: str) -> str:
     """Returns the host in HOST:PORT, or an empty string if the address is invalid."""
     match = _ADDRESS.fullmatch(address)
     return match[1] if match and 0 < int(match[2]) < 65536 else ""
+
+
+def split_addresses(_context: object, _option: object, values: Sequence[str]) -> tuple[str, ...]:
+    """Parses a command-line option whose addresses may be repeated or comma-separated."""
+    return tuple(part.strip() for word in values for part in word.split(",") if part.strip())
 
 
 def is_ip_address(host: str) -> bool:

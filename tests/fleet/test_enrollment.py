@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from controller.config.file import load_config
+from souverix.join.token import read_token_options
 from souverix.node.main import main as souverix_node
 from souverix.trust.certificates import fingerprint
 from souverix.trust.files import TrustFiles
@@ -111,3 +113,17 @@ def test_a_node_that_joins_another_domain_accepts_that_domains_controller(fleet:
 
     assert "stale fence" not in node.log
     assert second.node_ids("mode = LIVE") == ["n1"]
+
+
+def test_controller_joins_at_other_addresses_than_its_parent_advertises(fleet: Fleet) -> None:
+    token = read_token_options(fleet.root.create_token("--child", "zone"), None)
+    token.details.enrollment_addresses[:] = ["127.0.0.1:1"]
+    zone = Controller(fleet, "zone", fleet.root)
+    join = ("join", token.text, "--enrollment", fleet.root.enrollment_address, "--parent")
+
+    assert "is not HOST:PORT" in zone.install(*join, "balancer.example", code=2).err
+    zone.install(*join, "balancer.example:443,balancer.example:8443")
+
+    parent = load_config(zone.settings_file).parent
+    assert parent is not None
+    assert parent.addresses == ("balancer.example:443", "balancer.example:8443")

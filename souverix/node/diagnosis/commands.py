@@ -16,9 +16,10 @@ from souverix.diagnosis.support_bundle import read_redacted_settings, write_bund
 from souverix.node.diagnosis.check import Installation, find_config_warnings, find_pin_warnings, load_installation
 from souverix.node.diagnosis.doctor import diagnose
 from souverix.node.errors import AgentError, SettingsInvalid
-from souverix.node.settings import Settings, split_addresses
+from souverix.node.settings import Settings
 from souverix.node.status import read_status
 from souverix.node.storage.node_secrets import KEY_FILE
+from souverix.settings.addresses import split_addresses
 from souverix.settings.commands import StrictCommand
 from souverix.settings.options import combined, option
 from souverix.trust.errors import TrustError
