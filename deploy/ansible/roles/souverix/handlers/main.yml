@@ -1,15 +1,8 @@
-# Restart one host at a time, so that the service stays available.
-- name: Restart etcd
-  ansible.builtin.systemd:
-    name: etcd
-    state: restarted
-  throttle: 1
-  when: inventory_hostname in souverix_etcd_hosts
-
+# Replicas restart one at a time, so that their controller stays available.
 - name: Restart the controller
   ansible.builtin.shell:
-    cmd: systemctl restart souverix-controller@{{ souverix_domain }} && {{ souverix_wait_ready }}
-  throttle: 1
+    cmd: systemctl restart {{ souverix_unit }} && {{ souverix_wait_ready }}
+  throttle: "{{ 1 if souverix_replica_hosts | length > 1 else 0 }}"
 
 - name: Restart the agent
   ansible.builtin.systemd:

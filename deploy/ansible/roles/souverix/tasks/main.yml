@@ -1,21 +1,5 @@
-- name: Publish this host's address as a fact
-  ansible.builtin.set_fact:
-    souverix_address: "{{ souverix_address }}"
-
-- name: Generate the region's keys and configuration
-  ansible.builtin.import_tasks: setup.yml
-  run_once: true # noqa: run-once[task]
-  delegate_to: localhost
-  become: false
-
-- name: Protect the existing event log
-  ansible.builtin.import_tasks: preflight.yml
-  when: souverix_is_controller
-
-# Register only before the first start, so that later runs succeed even if the parent is unreachable.
-- name: Register a new region
-  ansible.builtin.import_tasks: register.yml
-  when: souverix_is_controller and souverix_parent | length > 0 and souverix_started_hosts | length == 0
+- name: Inspect the hosts
+  ansible.builtin.import_tasks: inspect.yml
 
 - name: Set up the packages
   ansible.builtin.import_tasks: packages.yml
@@ -24,11 +8,21 @@
   ansible.builtin.import_tasks: proxy.yml
   when: souverix_https_proxy | length > 0
 
-- name: Set up the etcd cluster
-  ansible.builtin.import_tasks: etcd.yml
-  when: souverix_is_controller
+- name: Set up the root controller
+  ansible.builtin.import_tasks: root.yml
+  when: souverix_is_root
 
-- name: Set up the controllers
+- name: Declare the federation
+  ansible.builtin.import_tasks: federation.yml
+
+# Every host includes every level, because Ansible runs includes in order only if all hosts have the same ones.
+- name: Join the controllers, parents first
+  ansible.builtin.include_tasks: level.yml
+  loop: "{{ souverix_domains.values() | map(attribute='path') | map('length') | unique | sort }}"
+  loop_control:
+    loop_var: souverix_depth
+
+- name: Configure the controllers
   ansible.builtin.import_tasks: controller.yml
   when: souverix_is_controller
 

@@ -111,7 +111,7 @@ class RotationTree:
 
 @contextlib.asynccontextmanager
 async def run_rotation_tree(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RotationTree]:
-    """Runs all three controllers. The root's CA file is also its trust list, as in the Ansible role."""
+    """Runs all three controllers. The root's CA file is also its trust list."""
     for interval in INTERVALS:
         monkeypatch.setattr(interval, 0.25)
     domains = [plan.domain for plan in PLANS]
