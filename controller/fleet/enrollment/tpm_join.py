@@ -297,7 +297,10 @@ class TpmJoinEvaluator:
         )
 
     def _check_in_service(self) -> None:
-        """Raises `EnrollmentRejected` if the node is out of service, is a relay, or belongs to another controller."""
+        """Raises `EnrollmentRejected` if the node is out of service, is a relay, or belongs to another controller.
+
+        That includes a controller that has not joined yet.
+        """
         state_view, node, domain, table = (
             self._state_view,
             self._node,
@@ -307,6 +310,11 @@ class TpmJoinEvaluator:
         lifecycle = LIFECYCLE.read(state_view, domain, self._subject)
         if delivering_controller(table, domain) != delivering_controller(table, self._context.domain):
             problem = f"belongs to domain {domain}; point the machine at that domain's controller"
+        elif awaiting_domain := table.find_awaiting_domain(domain):
+            problem = (
+                f"belongs to domain {awaiting_domain}, which awaits its controller; point the machine at that "
+                "controller once it has joined"
+            )
         elif get_subject_domains(state_view, self._subject) and not exists(state_view, domain, self._subject):
             problem = "was deleted, and node IDs cannot be reused; register the TPM under a new name"
         elif lifecycle is not None and lifecycle.phase in _OUT_OF_SERVICE_PHASES:

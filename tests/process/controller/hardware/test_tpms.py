@@ -80,6 +80,14 @@ async def test_pending_tpm_cannot_claim_a_node_that_is_declared_later(site: TpmS
     await expect_rpc_status(machine.enroll(), "node name till is already in use")
 
 
+async def test_a_tpm_cannot_enroll_in_a_domain_that_awaits_its_controller(site: TpmSite) -> None:
+    request = domain_pb2.CreateDomainRequest(domain_id="hall", spec={"parent": DOMAIN}, controller={})
+    await site.stub.CreateDomain(request)
+    machine = await site.machine()
+    await site.list(machine, "n1", domain="hall")
+    await expect_rpc_status(machine.enroll(), "hall, which awaits its controller")
+
+
 async def test_list_assigns_name_and_location_using_any_endorsement_key(site: TpmSite) -> None:
     await site.stub.CreateDomain(
         domain_pb2.CreateDomainRequest(domain_id="hall", spec={"parent": DOMAIN, "kind": "DOMAIN_KIND_EDGE_ZONE"})
