@@ -124,7 +124,7 @@ class PendingGrants:
         """
         self.rejected.pop(grant.domain, None)
         existing = self._grants.get(grant.controller)
-        if existing is None or _get_extent(grant) > _get_extent(existing):
+        if existing is None or grant.recency > existing.recency:
             await asyncio.to_thread(self._store, grant)
             self._grants[grant.controller] = grant
             _log.warning("an unknown child controller presented a membership grant", extra={"peer": grant.controller})
@@ -135,8 +135,3 @@ class PendingGrants:
         self._directory.mkdir(exist_ok=True)
         data = grant.signed.SerializeToString()
         write_durably(self._directory / grant.controller, data, private=True)
-
-
-def _get_extent(grant: Grant) -> tuple[str, int]:
-    """Returns the position of the grant's last event in this controller's streams."""
-    return max((batch.stream.incarnation, batch.signature.sequence) for batch in grant.signed.batches)

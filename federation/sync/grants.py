@@ -25,7 +25,7 @@ from federation.errors import InvalidWrite, WrongState
 from federation.events.aspects import AUTHORITY, CERTIFICATE_AUTHORITY, KEY_GRANT, STREAM_REVOKED
 from federation.events.chain import DIGEST_BYTES, build_placeholder, chain_start, extend_chain, hash_excerpt
 from federation.events.codec import Write, stream_from_message
-from federation.events.identifiers import Key, Lane, StreamId
+from federation.events.identifiers import Aspect, Key, Lane, StreamId
 from federation.state.state import FederationState
 from federation.sync.fork_search import LogQuery, read_batch
 from federation.sync.name_claims import serves_other_domain
@@ -39,7 +39,8 @@ from souverix.internal.v1 import event_pb2, records_pb2, sync_pb2
 MAX_GRANT_BATCHES = 64
 MAX_GRANT_BYTES = MAX_JOINED_BYTES + 64 * 1024
 
-_MEMBERSHIP_ASPECTS = frozenset({AUTHORITY, KEY_GRANT, CERTIFICATE_AUTHORITY, STREAM_REVOKED})
+#: In order of importance for `Grant.recency`.
+_MEMBERSHIP_ASPECTS: tuple[Aspect, ...] = (KEY_GRANT, STREAM_REVOKED, CERTIFICATE_AUTHORITY, AUTHORITY)
 
 
 class GrantRejected(WrongState):
@@ -66,6 +67,22 @@ class Grant:
     creates_domain: bool
     #: The child's highest incarnation that these events revoke, or empty.
     revoked_incarnation: str
+
+    @property
+    def recency(self) -> list[tuple[str, int]]:
+        """Orders the grants of one child by the positions of their newest membership events.
+
+        The position of the last batch would not do. Anybody who has the parent's batches can present excerpts that end
+        later than the child's, but hide its newest key or the revocation of an older one.
+        """
+        writes = [write for _, write in self.decisions]
+        return [
+            max(
+                ((write.origin.incarnation, write.sequence) for write in writes if write.aspect == aspect),
+                default=("", 0),
+            )
+            for aspect in _MEMBERSHIP_ASPECTS
+        ]
 
     @property
     def domain(self) -> str:
@@ -170,6 +187,8 @@ def verify_grant(state: FederationState, own_domain: str, signed_grant: sync_pb2
     except InvalidWrite as error:
         raise GrantRejected("the membership grant is malformed") from error
     keys = [write for write in writes if write.aspect == KEY_GRANT]
+    # A declaration can follow the join, if it was repeated after an earlier restore.
+    writes = [write for write in writes if write.aspect != AUTHORITY or write.body().controller]
     records = [write.body() for write in writes if write.aspect == AUTHORITY]
     # The excerpts of a replaced child need not go back to its join.
     record = records[-1] if records else keys and state.authority.get_record(keys[-1].body().domain)

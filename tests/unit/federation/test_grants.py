@@ -8,9 +8,10 @@ from unittest import mock
 
 import pytest
 
-from federation.events.aspects import POLICY
+from federation.events.aspects import KEY_GRANT, POLICY, STREAM_REVOKED
 from federation.events.chain import build_placeholder, is_pruned, sign_chain
 from federation.events.codec import EventDecoder, stream_from_message
+from federation.events.identifiers import Aspect
 from federation.sync import grants
 from federation.sync.grants import GrantRejected, admit, lost_incarnation, read_grant, verify_grant
 from federation.writes.domains import DomainDeclaration, attach_controller
@@ -233,6 +234,39 @@ def test_corrupt_excerpts_are_rejected(
     damage(grant)
     with pytest.raises(GrantRejected, match=error):
         verify_grant(root.state, ROOT, grant)
+
+
+@pytest.mark.parametrize("hidden_aspect", [KEY_GRANT, STREAM_REVOKED])
+def test_excerpts_that_hide_a_replacement_do_not_outrank_the_complete_ones(
+    root: MemoryController, declared_zone: MemoryController, hidden_aspect: Aspect
+) -> None:
+    root.revoke_controller(declared_zone.name)
+    replacement = MemoryController(declared_zone.name, "zone", root.root_signer)
+    root.grant_key(replacement.name, replacement.signer.public_key)
+    replacement.receive_from(root)
+    complete, partial_grant = grant_of(replacement, root), grant_of(replacement, root)
+    for batch in partial_grant.batches[-2:]:
+        writes = root.state.decoder.decode_batch(stream_from_message(batch.stream), batch, batch.events[:])
+        for index, write in enumerate(writes):
+            if write is not None and write.aspect == hidden_aspect:
+                batch.events[index] = build_placeholder(batch.events[index])
+
+    assert verify_grant(root.state, ROOT, partial_grant).recency < verify_grant(root.state, ROOT, complete).recency
+
+
+def test_a_declaration_that_was_repeated_after_a_restore_does_not_invalidate_the_grant(root: MemoryController) -> None:
+    root.declare("zone", ROOT)
+    child = join_declared_zone(root)
+    child.receive_from(root)
+    root.set_back(1)
+    root.continue_after_incarnation("1")
+    root.declare("zone", ROOT)
+    child.receive_from(root)
+
+    grant = verify_grant(root.state, ROOT, grant_of(child, root))
+    root.submit(lambda proposal: admit(proposal, grant))
+
+    assert root.state.authority.records["zone"].controller == child.name
 
 
 def test_a_lost_join_does_not_displace_a_later_one(root: MemoryController, declared_zone: MemoryController) -> None:
