@@ -146,6 +146,8 @@ class Links:
         peer = driver.session.peer
         if self.children.get(peer) is driver:
             del self.children[peer]
+        if driver.live.is_set() and self.find_active_session(peer) is not None:
+            message = ""  # A newer session has taken over, for example after a certificate renewal.
         if self._last_session.get(peer) is driver.session and driver.last_current_s is not None:
             self._last_current_s[peer] = driver.last_current_s
         period = driver.in_sync_period

@@ -5,8 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from souverix.trust.files import TrustFiles, read_roots
+from souverix.v1.controller_pb2 import PEER_STATE_LIVE
 from tests.fleet.fleet import TRUST_DOMAIN, Fleet
-from tests.fleet.replication import continuous_writes, policy_versions
+from tests.fleet.replication import continuous_writes, only_peer, policy_versions
 
 
 def test_all_cas_are_replaced_under_load_and_an_offline_node_catches_up(fleet: Fleet, tmp_path: Path) -> None:
@@ -48,3 +49,17 @@ def test_all_cas_are_replaced_under_load_and_an_offline_node_catches_up(fleet: F
         credentials = TrustFiles.in_directory(directory / "tls").read()
         assert credentials.roots == read_roots(new_root / "roots.pem")
         assert old_cas.isdisjoint(credentials.ca_chain)
+
+
+def test_a_switch_to_a_new_ca_is_not_reported_as_a_link_error(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    root_ca = ("--ca-dir", fleet.offline_dir, "--passphrase-file", fleet.offline_dir / "passphrase")
+
+    for step in (("start", "zone"), ("switch", "zone"), ("start", "global", *root_ca), ("switch", "global")):
+        if step[:2] == ("start", "global"):
+            root.ctl("pki rotation finish zone")
+        root.ctl("pki rotation", *step)
+        fleet.advance(seconds=20)
+
+        for peer in (only_peer(root), only_peer(zone)):
+            assert (peer.state, peer.last_error) == (PEER_STATE_LIVE, ""), step
