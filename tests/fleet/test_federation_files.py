@@ -164,6 +164,25 @@ def test_settings_need_a_role_in_the_parent_domain(fleet: Fleet) -> None:
     apply_zone(fleet, "{autonomy: {}}", name="b", user=zoe)
 
 
+def test_limits_can_name_children_that_the_same_apply_creates(fleet: Fleet) -> None:
+    file = fleet.directory / "limits.yaml"
+    specs = {
+        "global": {"childLimits": [{"domain": "region", "eventsPerDay": 20_000}]},
+        "region": {
+            "parent": "global",
+            "childLimits": [{"domain": "zone", "eventsPerDay": 10_000}, {"eventsPerDay": 5_000}],
+        },
+        "zone": {"parent": "region"},
+    }
+    file.write_text(yaml.safe_dump_all({"domain": {"name": name, "spec": spec}} for name, spec in specs.items()))
+
+    assert "3 changes applied" in fleet.root.ctl("apply --yes -f", file).err
+
+    fleet.root.ctl("diff -f", file)
+    file.write_text(file.read_text().replace("domain: zone", "domain: typo"))
+    assert "not a direct child" in fleet.root.ctl("apply --yes -f", file, code=ExitCode.FAILED).err
+
+
 def test_a_waiting_domain_is_not_pruned(fleet: Fleet) -> None:
     apply_zone(fleet, "{}")
     file = fleet.directory / "rest.yaml"

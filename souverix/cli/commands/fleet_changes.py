@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import dropwhile
@@ -57,6 +58,8 @@ class ResourceChange:
     manual_deletion: str = ""
     #: For a policy to prune, the specs of the revisions that nodes may still run, newest first.
     active_specs: Sequence[policy_pb2.PolicySpec] = ()
+    #: For a domain, the children that its `child_limits` name and that later changes create.
+    new_limited_children: frozenset[str] = frozenset()
 
     @property
     def name(self) -> str:
@@ -124,7 +127,17 @@ class ResourceChange:
 
     @property
     def requests(self) -> list[Any]:
-        """The requests that apply the change, in order. Their etags make them fail after a concurrent modification."""
+        """The requests that apply the change, in order. Their etags make them fail after a concurrent modification.
+
+        They omit the limits for `new_limited_children`, which `child_limits_request` adds once those domains exist.
+        """
+        if self.new_limited_children:
+            after = deepcopy(self.after)
+            del after.spec.child_limits[:]
+            after.spec.child_limits.extend(
+                limit for limit in self.after.spec.child_limits if limit.domain not in self.new_limited_children
+            )
+            return replace(self, after=after, new_limited_children=frozenset()).requests
         if self.after is None:
             return [self.kind.request("Delete", name=self.before.name, etag=self.before.etag)]
         if self.before is None and self.kind not in SINGLETON_KINDS:
@@ -145,6 +158,12 @@ class ResourceChange:
                 paths.remove(f"controller.{name}")
             requests.append(request)
         return [*requests, self._build_update_request(paths)] if paths else requests
+
+    @property
+    def child_limits_request(self) -> domain_pb2.UpdateDomainRequest:
+        """The request that sets all of a domain's limits. The controller rejects it after a manual change to them."""
+        domain = domain_pb2.Domain(name=self.name, spec={"child_limits": self.after.spec.child_limits})
+        return domain_pb2.UpdateDomainRequest(domain=domain, update_mask={"paths": ["spec.child_limits"]})
 
     def _build_update_request(self, paths: Iterable[str]) -> Any:
         request = self.kind.request("Update")
@@ -213,9 +232,24 @@ def plan_changes(
                 changes.append(change)
             elif change.needs_recording:
                 recordings.append(change)
+    changes = _mark_new_limited_children(changes)
     if prune:
         changes += _plan_prunes(session, owner, declarations)
     return changes if take_over else list(map(_protect_manual_changes, changes)), recordings
+
+
+def _mark_new_limited_children(changes: Sequence[ResourceChange]) -> list[ResourceChange]:
+    """Sets `new_limited_children`. A parent is written before its children, but can limit only existing ones."""
+    new_children: dict[str, set[str]] = defaultdict(set)
+    for change in changes:
+        if change.kind is DOMAINS and change.before is None:
+            new_children[f"domains/{change.after.spec.parent}"].add(change.name.removeprefix("domains/"))
+
+    def mark(change: ResourceChange) -> ResourceChange:
+        limited_children = frozenset(limit.domain for limit in change.after.spec.child_limits)
+        return replace(change, new_limited_children=limited_children & new_children[change.name])
+
+    return [mark(change) if change.kind is DOMAINS else change for change in changes]
 
 
 def _protect_manual_changes(change: ResourceChange) -> ResourceChange:

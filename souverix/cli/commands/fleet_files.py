@@ -179,7 +179,7 @@ def _apply_changes(session: Session, changes: Sequence[ResourceChange]) -> None:
     receipts: list[receipt_pb2.WriteReceipt] = []
     failures, deferred_prunes, skipped_prunes = [], {}, []
     pending_changes = {change.name: change for change in changes}
-    skips_pruning, applied_count = _has_refused_change(changes), 0
+    skips_pruning, applied_changes = _has_refused_change(changes), list[ResourceChange]()
     with output.progress() as progress:
         for change in progress.track(changes, description="applying"):
             try:
@@ -191,14 +191,20 @@ def _apply_changes(session: Session, changes: Sequence[ResourceChange]) -> None:
                     deferred_prunes[change.subject] = blockers
                 else:
                     receipts += [session.connection.call(request).receipt for request in change.requests]
-                    applied_count += 1
+                    applied_changes.append(change)
                     if not receipts[-1].arrival_pending:
                         del pending_changes[change.name]
             except ClientError as failure:
                 failures.append((change, failure))
                 # A concurrent modification can be a manual change that was made after the comparison.
                 skips_pruning |= getattr(failure, "reason", "") in (MANUAL_CHANGE, ETAG_MISMATCH)
-    output.note(f"{format_count(applied_count, 'change')} applied")
+    for change in [change for change in applied_changes if change.new_limited_children]:
+        try:
+            receipts.append(session.connection.call(change.child_limits_request).receipt)
+        except ClientError as failure:
+            applied_changes.remove(change)
+            failures.append((change, failure))
+    output.note(f"{format_count(len(applied_changes), 'change')} applied")
     warn_about_writes(session, receipts)
     for subject, blockers in deferred_prunes.items():
         output.warn(f"{subject}: {_format_deferred_prune(blockers)}; run `apply` again afterwards")
