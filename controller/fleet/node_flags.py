@@ -8,7 +8,17 @@ import hashlib
 
 from controller.fleet.lifecycle.evidence import is_stable
 from controller.fleet.skew.unknown_data import list_unknown_features
-from federation.events.aspects import ACTUAL_STATE, ENROLLMENT, EXISTENCE, INVENTORY, LIFECYCLE, LINK_STATE, PLACEMENT
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    AGENT_KEY,
+    ENROLLMENT,
+    EXISTENCE,
+    INVENTORY,
+    LIFECYCLE,
+    LINK_STATE,
+    PLACEMENT,
+    TPM_BINDING,
+)
 from federation.events.codec import Write
 from federation.state.state import FederationState
 from federation.state.table import Aspects
@@ -42,9 +52,15 @@ HAD_BLOBS = 128
 #: The subject has a field, enum value or event type from a later release.
 HAS_UNKNOWN_DATA = 256
 
+#: The node has one of `MACHINE_ASPECTS`.
+HAS_MACHINE = 512
+
 #: The node index has no row for a node that was deleted or has moved away. The remaining bits of its flags therefore
 #: contain a hash of its blob references, so that nodes with the same blobs can be grouped without reading them.
-BLOBS_HASH_SHIFT = 9
+BLOBS_HASH_SHIFT = 10
+
+#: The aspects that a node gets only after a machine has connected, or enrolled with its TPM.
+MACHINE_ASPECTS = (AGENT_KEY, LINK_STATE, TPM_BINDING)
 
 
 def compute_flags(domain: str, aspects: Aspects) -> int:
@@ -77,6 +93,8 @@ def compute_flags(domain: str, aspects: Aspects) -> int:
             flags |= _hash_blobs(inventory[0].body_as(INVENTORY)) << BLOBS_HASH_SHIFT
     if LINK_STATE in aspects:
         flags |= HAS_LINK
+    if not aspects.keys().isdisjoint(MACHINE_ASPECTS):
+        flags |= HAS_MACHINE
     return flags
 
 

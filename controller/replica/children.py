@@ -120,9 +120,22 @@ def id_conflict_reason(state: FederationState, domain: str, controller: str, par
         return f"domain {domain} is retired, and IDs cannot be reused"
     if domain in state.authority.records or find_domains_with_collision(state, f"domains/{domain}"):
         return f"domain ID {domain} has already been used; IDs cannot be reused"
-    if serves_other_domain(state, controller, domain):
+    return controller_id_conflict_reason(state, domain, controller) or id_reserved_reason(state, domain, parent, source)
+
+
+def controller_id_conflict_reason(state: FederationState, domain: str, controller: str) -> str:
+    """Returns why the controller of `domain` cannot have the ID `controller`, or "" if no conflict is known locally.
+
+    A domain that awaits its controller reserves the ID that a join token would assign.
+    """
+    awaited_controllers = (
+        get_controller_id_for_domain(record.domain)
+        for record in state.authority.records.values()
+        if record.awaits_controller and record.domain != domain
+    )
+    if serves_other_domain(state, controller, domain) or controller in awaited_controllers:
         return f"controller ID {controller} is already used by another domain"
-    return id_reserved_reason(state, domain, parent, source)
+    return ""
 
 
 def successor_id_conflict_reason(state: FederationState, move: DomainMove) -> str:

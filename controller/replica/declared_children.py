@@ -8,14 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from controller.fleet.enrollment.enrollments import has_enrolled
+from controller.fleet.enrollment.enrollments import COLLECTION as ENROLLMENTS
+from controller.fleet.enrollment.enrollments import has_enrolled, may_have_enrolled
+from controller.fleet.state_view import StateView, committed_state
 from controller.fleet.twin.domain import is_known_domain
-from controller.replica.children import get_default_level
+from controller.replica.children import controller_id_conflict_reason, get_default_level
 from controller.replica.node_rules import NEW_ID_HINT
 from federation.errors import AlreadyExists, WrongState
-from federation.events.aspects import DOMAIN_SPEC
+from federation.events.aspects import DOMAIN_SPEC, PLACEMENT, SECRETS_ADDED
+from federation.events.identifiers import Key
 from federation.state.state import FederationState
-from federation.sync.name_claims import serves_other_domain
 from federation.writes.domains import DomainDeclaration, WriteEvent, attach_controller, iter_subdomain_transfers
 from federation.writes.proposal import FULL_BYTES, Proposal
 from federation.writes.transfers import authority_key
@@ -23,17 +25,19 @@ from souverix.formatting import enum_field_name
 from souverix.v1 import authority_pb2, domain_pb2
 
 
-def is_declared_child(state: FederationState, domain: str, parent: str) -> bool:
+def is_declared_child(state_view: StateView, domain: str, parent: str) -> bool:
     """Returns whether `domain` is an existing child of `parent` that has no controller."""
-    record = state.authority.records.get(domain)
-    return record is not None and record.parent == parent and not record.controller and is_known_domain(state, domain)
+    record = committed_state(state_view).authority.records.get(domain)
+    if record is None or record.parent != parent or record.controller:
+        return False
+    return is_known_domain(state_view, domain)
 
 
-def check_can_attach(state: FederationState, domain: str, controller: str, level: authority_pb2.AuthorityLevel) -> None:
+def check_can_attach(state_view: StateView, domain: str, controller: str, level: authority_pb2.AuthorityLevel) -> None:
     """Checks that a domain for which `is_declared_child` holds can get a controller.
 
     Args:
-        state: The committed state.
+        state_view: The committed state, or a proposal whose earlier requests may have put the domain to use.
         domain: The domain's ID.
         controller: The controller's ID.
         level: The requested authority level, or zero for the declared one.
@@ -42,9 +46,9 @@ def check_can_attach(state: FederationState, domain: str, controller: str, level
         AlreadyExists: If the controller's ID is in use, or was revoked.
         WrongState: If the domain is declared with another level, or is already in use without a controller.
     """
+    state = committed_state(state_view)
     record = state.authority.records[domain]
-    if serves_other_domain(state, controller, domain):
-        reason = f"controller ID {controller} is already used by another domain"
+    if reason := controller_id_conflict_reason(state, domain, controller):
         raise AlreadyExists(reason, domain=domain, next_step=NEW_ID_HINT)
     if state.validity.restrictions.revoked_incarnation(controller):
         raise AlreadyExists(
@@ -60,7 +64,7 @@ def check_can_attach(state: FederationState, domain: str, controller: str, level
                 domain=domain,
                 next_step="run the command again without --level",
             )
-    elif use := _find_use(state, domain):
+    elif use := _find_use(state_view, domain):
         raise WrongState(
             f"domain {domain} cannot get its own controller, because {use}",
             domain=domain,
@@ -68,15 +72,27 @@ def check_can_attach(state: FederationState, domain: str, controller: str, level
         )
 
 
-def _find_use(state: FederationState, domain: str) -> str:
-    """Returns why a subtree is already in use and cannot get a new controller, or an empty string."""
+def _find_use(state_view: StateView, domain: str) -> str:
+    """Returns why a subtree is already in use and cannot get a new controller, or an empty string.
+
+    Evicted nodes that were only declared are not read, because a site can have thousands of them.
+    """
+    state = committed_state(state_view)
+    staged_keys = state_view.list_written_keys() if isinstance(state_view, Proposal) else []
+    domains_with_staged_secrets = {key.domain for key in staged_keys if key.aspect == SECRETS_ADDED}
+    staged_subjects = (key.subject.partition("/") for key in staged_keys)
+    staged_nodes = {f"nodes/{name}" for kind, _, name in staged_subjects if kind in ("nodes", ENROLLMENTS)}
     for subdomain in state.authority.list_subtree(domain):
         if state.authority.has_controller(subdomain):
             return f"its subdomain {subdomain} has a controller"
-        if any(state.iter_subjects(subdomain, "secrets")):
+        if subdomain in domains_with_staged_secrets or any(state.iter_subjects(subdomain, "secrets")):
             return f"secrets have been set in {subdomain}"
-        for subject in state.iter_subjects(subdomain, "nodes"):
-            if has_enrolled(state, subdomain, subject):
+        candidates = [
+            *(node for node in state.iter_subjects(subdomain, "nodes") if may_have_enrolled(state, subdomain, node)),
+            *(node for node in sorted(staged_nodes) if state_view.siblings(Key(subdomain, node, PLACEMENT))),
+        ]
+        for subject in candidates:
+            if has_enrolled(state_view, subdomain, subject):
                 return f"{subject} has enrolled in {subdomain}"
     return ""
 
@@ -88,18 +104,30 @@ def write_attachment(
 
     Args:
         write: Writes one event to `proposal`.
-        proposal: The pending commit. Subdomains that do not fit into it keep their master-of-record.
+        proposal: The pending commit. Subdomains that do not fit into one request keep their master-of-record.
         child: The declaration with which the controller would have created the domain.
         ca_certificates: The domain's DER-encoded CA certificates, if any.
 
     Raises:
+        WrongState: If the domain does not await a controller, and this is not the parent's master-of-record.
         FederationError: As `check_can_attach` does, or if `write` fails.
     """
-    state = proposal.state
-    check_can_attach(state, child.domain, child.controller, child.level)
-    attach_controller(write, state.authority, child, ca_certificates)
-    for record in iter_subdomain_transfers(state.authority, child):
-        if proposal.size > FULL_BYTES:
+    tree, own_controller = proposal.state.authority, proposal.identity.controller
+    check_can_attach(proposal, child.domain, child.controller, child.level)
+    declared = tree.records[child.domain]
+    # The parent's master-of-record could be deleting the domain, which would lock its new controller out.
+    if not (declared.awaits_controller or tree.is_master_of_record(own_controller, declared.parent)):
+        raise WrongState(
+            f"domain {child.domain} was declared without a controller, so only the master-of-record of "
+            f"{declared.parent} can give it one",
+            domain=child.domain,
+            next_step=f"transfer {declared.parent} to {own_controller} first",
+        )
+    # Earlier requests in the commit must not decide whether the subdomains are transferred.
+    max_size_bytes = proposal.size + FULL_BYTES
+    attach_controller(write, tree, child, ca_certificates)
+    for record in iter_subdomain_transfers(tree, child):
+        if proposal.size > max_size_bytes:
             break
         write(*authority_key(record.domain), record)
 

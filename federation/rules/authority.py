@@ -218,8 +218,8 @@ class AuthorityTable:
         return record is not None and bool(record.controller)
 
     def find_awaiting_domain(self, domain: str) -> str:
-        """Returns the nearest domain on the path of `domain` that awaits its controller, or an empty string."""
-        records = map(self.get_record, reversed(self.get_path(domain) or ()))
+        """Returns the nearest active domain on the path of `domain` that awaits its controller, or an empty string."""
+        records = map(self.records.get, reversed(self.get_path(domain) or ()))
         return next((record.domain for record in records if record is not None and record.awaits_controller), "")
 
     def find_domains_represented_by(self, controller: str) -> frozenset[str]:

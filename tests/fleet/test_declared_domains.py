@@ -7,7 +7,7 @@ from typing import Any
 import grpc
 import pytest
 
-from souverix.v1 import attention_pb2, authority_pb2, domain_pb2, node_pb2
+from souverix.v1 import attention_pb2, authority_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.replication import (
     assert_log_verifies,
@@ -49,6 +49,7 @@ def test_three_declared_levels_join_and_keep_their_declarations(fleet: Fleet) ->
     root.ctl("create policy zone/app --config app:port=1 --yes")
     assert "create token global --child region" in root.ctl("create token region --child zone", code=4).err
     assert "declared with level regional" in root.ctl("create token global --child region --level local", code=4).err
+    assert "without --replace" in root.ctl("create token global --child region --replace --reason test", code=4).err
 
     region = fleet.add_controller("region")
     zone = fleet.add_controller("zone", region)
@@ -183,6 +184,30 @@ def test_a_domain_that_has_been_in_use_cannot_get_a_controller(fleet: Fleet, com
 
     assert reason in root.ctl("create token global --child zone", code=4).err
     assert reason in Controller(fleet, "zone", root).install("join", token, code=None).err
+
+
+def test_a_secret_that_is_encrypted_for_an_ancestor_stays_out_until_the_join(fleet: Fleet) -> None:
+    root = fleet.root
+    declare(root, "zone")
+    root.ctl("create policy global/app --secret app:password=- --yes", stdin="secret")
+    policy = root.api.GetPolicy(policy_pb2.GetPolicyRequest(name="domains/global/policies/app")).policy
+
+    with pytest.raises(grpc.RpcError, match="zone awaits its controller"):
+        root.api.CreatePolicy(policy_pb2.CreatePolicyRequest(domain="zone", policy_id="app", spec=policy.spec))
+
+
+def test_only_the_master_of_record_of_the_parent_gives_a_controller_to_a_plain_domain(fleet: Fleet) -> None:
+    root, region = fleet.root, fleet.add_controller("region")
+    root.ctl("federation transfer-authority region --to global-control --wait")
+    root.ctl("create domain zone --parent region")
+    fleet.advance(seconds=5)
+    token = region.create_token("--child", "zone")
+    fleet.partition(region)
+    root.ctl("delete domain zone")
+
+    rejection = Controller(fleet, "zone", region).install("join", token, code=None)
+
+    assert "only the master-of-record of region" in rejection.err
 
 
 def test_a_domain_that_was_declared_without_a_controller_can_get_one(fleet: Fleet) -> None:

@@ -36,7 +36,12 @@ from controller.fleet.twin.field_masks import apply_update_mask, split_update_ma
 from controller.fleet.twin.fields import check_domain_spec, check_id, check_text, parse_resource_id
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.domain_summaries import DomainSummaries, ScopeSums, cluster_state
-from controller.replica.children import build_awaiting_declaration, check_child_level, id_reserved_reason
+from controller.replica.children import (
+    build_awaiting_declaration,
+    check_child_level,
+    controller_id_conflict_reason,
+    id_reserved_reason,
+)
 from controller.replica.lost_domains import lost_id_conflict_reason, require_known_domain_ids
 from controller.replica.node_rules import NEW_ID_HINT, OPERATE, check_autonomy, check_etag, get_current_freshness
 from controller.replica.replica import Replica
@@ -53,6 +58,7 @@ from controller.sync.peer_view import PeerView
 from controller.sync.pending_grants import PendingGrants, require_no_lost_child
 from federation.errors import AlreadyExists, InvalidField, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE
+from federation.events.identifiers import get_controller_id_for_domain
 from federation.rules.authority import has_or_awaits_controller
 from federation.state.applied import AppliedCommit
 from federation.state.name_collisions import find_domains_with_collision
@@ -344,12 +350,15 @@ class DomainMethods(ServicePart):
         return await write_domain(self._replica, request, caller, domain, decide, parent)
 
     def _build_declaration(self, request: domain_pb2.CreateDomainRequest) -> DomainDeclaration:
-        """Raises `InvalidField` if the domain is to have a controller, but that controller would have no parent."""
+        """Raises `InvalidWrite` or `AlreadyExists` if the domain is to have a controller that could never join."""
         domain, spec, own_controller = request.domain_id, request.spec, self._replica.config.controller.id
         parent = self._state.authority.records[spec.parent]
         if request.HasField("controller"):
             if not has_or_awaits_controller(parent):
                 raise InvalidField("spec.parent", f"is {spec.parent}, which has no controller to sync with")
+            controller = check_id(get_controller_id_for_domain(domain), "domain_id")
+            if reason := controller_id_conflict_reason(self._state, domain, controller):
+                raise AlreadyExists(reason, domain=domain, next_step=NEW_ID_HINT)
             return build_awaiting_declaration(domain, spec, request.controller, parent, own_controller)
         level = authority_pb2.AUTHORITY_LEVEL_LOCAL
         if spec.kind == domain_pb2.DOMAIN_KIND_REGION:

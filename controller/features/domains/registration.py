@@ -120,7 +120,7 @@ class ChildRegistration(ServicePart):
             raise InvalidField("spec.parent", f"is {parent}, which has no controller to sync with")
         if child.master_of_record not in (child.controller, *table.controllers_on_path(parent)):
             raise InvalidField("master_of_record", "must be the child or an upstream controller")
-        if is_declared_child(self._state, child.domain, parent):
+        if is_declared_child(context.proposal, child.domain, parent):
             require_no_lost_child(self._replica, self._grants, child.domain)
             write_attachment(context.write, context.proposal, child, ())
             return

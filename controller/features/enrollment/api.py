@@ -297,15 +297,18 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         subject, blocker = f"domains/{child}", find_replacement_blocker(self._state, child, parent)
         if parent == self._own_domain:
             require_no_lost_child(self._replica, self._grants, child)
-        if spec.replace:
+        if is_declared_child(self._state, child, parent):
+            if spec.replace:
+                problem = f"domain {child} has no controller to replace"
+                raise WrongState(problem, subject=subject, next_step="run the command again without --replace")
+            check_can_attach(self._state, child, controller, spec.level)
+        elif spec.replace:
             if blocker:
                 next_step = (
                     "check the domain and its parent with `souverixctl federation status`; to join as a new domain, "
                     f"omit --replace and {NEW_ID_HINT}"
                 )
                 raise WrongState(blocker, subject=subject, next_step=next_step)
-        elif is_declared_child(self._state, child, parent):
-            check_can_attach(self._state, child, controller, spec.level)
         elif reason := id_conflict_reason(self._state, child, controller, parent):
             rebuild_hint = f"{NEW_ID_HINT}. If {child} has lost its host and its backups, rebuild it with --replace"
             raise AlreadyExists(reason, subject=subject, next_step=NEW_ID_HINT if blocker else rebuild_hint)

@@ -205,7 +205,7 @@ class ChildJoinHandler:
             choose_level(state, domain, record.spec.level),
             record.spec.reason or "joined with a token",
         )
-        if is_declared_child(state, domain, self._own_domain):
+        if is_declared_child(proposal, domain, self._own_domain):
             try:
                 require_no_lost_child(self._replica, self._links.grants, domain)
                 write_attachment(write, proposal, declaration, [record.certificate])

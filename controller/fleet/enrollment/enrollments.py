@@ -15,7 +15,7 @@ from controller.fleet.domain_rules import find_domain_requiring_hardware_keys
 from controller.fleet.enrollment import hardware, tokens
 from controller.fleet.enrollment.errors import EnrollmentRejected, QueueFull
 from controller.fleet.enrollment.stages import EnrollmentStage, EnrollmentStep, advance_stage, evaluate_stage
-from controller.fleet.node_flags import MAY_NEED_REVIEW, list_flagged
+from controller.fleet.node_flags import HAS_MACHINE, MACHINE_ASPECTS, MAY_NEED_REVIEW, list_flagged, may_have_flags
 from controller.fleet.state_view import (
     StateView,
     find_node_placement,
@@ -25,7 +25,7 @@ from controller.fleet.state_view import (
     timestamp,
 )
 from federation.errors import WrongState
-from federation.events.aspects import AGENT_KEY, ENDORSEMENT_KEY, ENROLLMENT, JOIN_TOKEN, LINK_STATE
+from federation.events.aspects import ENDORSEMENT_KEY, ENROLLMENT, JOIN_TOKEN
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
@@ -326,9 +326,15 @@ def read_issued_certificate(state_view: StateView, domain: str, node: str) -> by
 def has_enrolled(state_view: StateView, domain: str, subject: str) -> bool:
     """Returns whether a node that is or was in `domain` has ever connected, or received a certificate on its path."""
     node, path = subject.partition("/")[2], get_authority_table(state_view).get_path(domain) or ()
-    return any(state_view.siblings(Key(domain, subject, aspect)) for aspect in (AGENT_KEY, LINK_STATE)) or any(
+    return any(state_view.siblings(Key(domain, subject, aspect)) for aspect in MACHINE_ASPECTS) or any(
         read_issued_certificate(state_view, ancestor, node) for ancestor in path
     )
+
+
+def may_have_enrolled(state: FederationState, domain: str, subject: str) -> bool:
+    """Returns False if `has_enrolled` is false in the committed state, without reading an evicted record."""
+    enrollment = f"{COLLECTION}/{subject.partition('/')[2]}"
+    return may_have_flags(state, domain, subject, HAS_MACHINE) or bool(state.table.find_domains(enrollment))
 
 
 class EnrollmentIndex:

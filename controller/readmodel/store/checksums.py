@@ -29,7 +29,7 @@ _TERMS = {
     "meta": "{row}.checksum",
     "parts": f"{{row}}.checksum * ({{row}}.name NOT GLOB '{INDEX_PAGE_PREFIX}*')",
     "commands": "{row}.checksum",
-    # The key checksum includes up to 56 bits of flags. It is reduced modulo a prime, so that the sum cannot overflow.
+    # The key checksum includes up to 58 bits of flags. It is reduced modulo a prime, so that the sum cannot overflow.
     "subjects": "{row}.pinned + {row}.key_checksum % 8589934583 + {row}.aspects_checksum + {row}.history_checksum",
     "reports_pointers": _POINTER_TERM,
     "column_parts": "{row}.checksum",

@@ -47,7 +47,7 @@ from federation.storage.stored_writes import pack_aspects, pack_history, pack_wr
 from souverix.files import sync_directory
 
 #: Version of the schema, including the encoding of its blobs and flags.
-SCHEMA_VERSION = 17
+SCHEMA_VERSION = 18
 
 #: Subject kinds that can be evicted from memory, because there may be a million of them.
 EVICTABLE_KINDS = frozenset({"nodes", "enrollments", "conflicts"})

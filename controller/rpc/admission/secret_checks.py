@@ -26,12 +26,13 @@ def check_domains(change: RecordChange) -> None:
     """Raises `InvalidWrite` for a new secret that is encrypted for a domain in another branch of the tree.
 
     Retired and unknown domains are allowed, because a site that has moved keeps the secrets of its former domain.
-    Raises `WrongState` if the secret's domain awaits its controller.
+    Raises `WrongState` if the domain of the secret's key or of its resource awaits its controller.
     """
     tree, target_domain = change.after.state.authority, change.key.domain
     for field_path, ciphertext in sorted(_collect_secrets(change.new) - _collect_secrets(change.old)):
         domain = parse_key_domain(parse_key_name(ciphertext))
-        require_joined(tree, domain, f"set secret {'.'.join(field_path)[:80]}")
+        for affected_domain in (domain, target_domain):
+            require_joined(tree, affected_domain, f"set secret {'.'.join(field_path)[:80]}")
         is_related = tree.is_within(target_domain, domain) or tree.is_within(domain, target_domain)
         if domain in tree.records and not is_related:
             raise InvalidWrite(

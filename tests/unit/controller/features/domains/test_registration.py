@@ -272,3 +272,26 @@ async def test_a_declared_domain_keeps_its_settings_when_its_controller_is_regis
     assert (await register(root, ca=pki.authorities["zone"], controller="custom")).domain.authority == domain.authority
     with pytest.raises(AlreadyExists, match="different public key"):
         await register(root, controller="custom", public_key=OTHER_KEY.public_key)
+
+
+async def declare(at: Controller, domain: str, **fields: Any) -> None:
+    request = domain_pb2.CreateDomainRequest(domain_id=domain, spec={"parent": "global"}, **fields)
+    await at.api.create_domain(request, ALICE)
+
+
+async def test_a_domain_that_awaits_its_controller_reserves_the_controller_id(root: Controller) -> None:
+    await declare(root, "zone", controller={})
+    await declare(root, "plain")
+
+    for domain in ("other", "plain"):
+        with pytest.raises(AlreadyExists, match="controller ID zone-control"):
+            await register(root, domain, controller="zone-control")
+
+
+async def test_a_domain_cannot_await_a_controller_that_could_never_join(root: Controller) -> None:
+    await register(root, "other", controller="zone-control")
+
+    with pytest.raises(AlreadyExists, match="controller ID zone-control"):
+        await declare(root, "zone", controller={})
+    with pytest.raises(InvalidWrite, match="not a valid ID"):
+        await declare(root, "z" * 60, controller={})
