@@ -13,7 +13,7 @@ from google.protobuf.json_format import ParseDict
 from google.protobuf.message import Message
 from google.protobuf.struct_pb2 import Struct
 
-from souverix.cli.field_errors import PARSE_ERRORS, FieldError, field_errors
+from souverix.cli.field_errors import PARSE_ERRORS, FieldError, field_errors, iter_empty_sequences
 from souverix.cli.output.document_values import Secret
 from souverix.cli.output.json_yaml import find_field_line, read_document_text, read_documents_text, read_flag_value
 from souverix.client.errors import BadInput
@@ -269,5 +269,7 @@ def parse_into(document: Any, message: Message, location: str, *, merge: bool = 
     except PARSE_ERRORS as error:
         problem = next(field_errors(document, descriptor), FieldError("", str(error)))
         raise BadField(problem.path, f"{location}: {problem.message}") from error
+    for path in iter_empty_sequences(document, descriptor):
+        raise BadField(path, f"{location}: {path} must be a mapping", "write {} for an empty one")
     for path in iter_blank_keys(document, descriptor):
         raise BadField(path, f"{location}: {path} is blank", "specify a value, or remove the field")

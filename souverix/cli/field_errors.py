@@ -56,6 +56,19 @@ def field_errors(document: Any, message: Descriptor, path: str = "") -> Iterator
             yield from _explain_invalid_field(field, value, field_path)
 
 
+def iter_empty_sequences(document: Any, message: Descriptor, prefix: str = "") -> Iterator[str]:
+    """Yields the path of each `[]` or `""` that `ParseDict` has accepted in place of a singular message."""
+    if message.file.package == "google.protobuf" or not isinstance(document, dict):
+        return
+    for field in message.fields:
+        if field.message_type is None or field.is_repeated:
+            continue
+        for key in document.keys() & {field.name, field.json_name}:
+            if document[key] in ([], "") and field.message_type.file.package != "google.protobuf":
+                yield prefix + key
+            yield from iter_empty_sequences(document[key], field.message_type, f"{prefix}{key}.")
+
+
 def _is_valid_value(field: FieldDescriptor, value: Any) -> bool:
     message = cast("Descriptor", field.containing_type)
     try:

@@ -7,6 +7,7 @@ from typing import Any
 import grpc
 import pytest
 
+from controller.pki.signing import Ed25519Signer
 from souverix.v1 import attention_pb2, authority_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.replication import (
@@ -310,3 +311,15 @@ def test_a_lost_child_is_readmitted_after_its_domain_was_declared_again(fleet: F
     assert read_record(root, "zone").controller == zone.id
     assert policy_versions(root, "zone").keys() == {"before"}
     create_policy(zone, "zone/after", durable_at="global")
+
+
+def test_register_child_rejects_settings_that_contradict_the_declaration(fleet: Fleet) -> None:
+    root = fleet.root
+    declare(root, "zone", autonomy={}, sync={"mode": "SYNC_MODE_MANUAL"})
+    register = f"federation register-child zone --public-key {Ed25519Signer.generate().public_key.hex()}"
+
+    for options in ("--sync continuous", "--autonomy full"):
+        assert "declared with another autonomy or sync" in root.ctl(f"{register} {options}", code=4).err
+    root.ctl(f"{register} --sync manual --autonomy none")
+
+    assert read_record(root, "zone").controller == "zone-control"

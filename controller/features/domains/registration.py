@@ -84,6 +84,7 @@ class ChildRegistration(ServicePart):
                 self._check_matches_registration(child, request)
             else:
                 caller.require_restore_proof("register a child controller")
+                self._check_matches_declaration(request)
                 self._add_child(context, child)
             if ca is None:
                 return
@@ -108,6 +109,22 @@ class ChildRegistration(ServicePart):
             check_can_attach(self._state, child.domain, child.controller, child.level)
         elif reason := id_conflict_reason(self._state, child.domain, child.controller, child.spec.parent):
             raise AlreadyExists(reason, domain=child.domain, next_step=NEW_ID_HINT)
+
+    def _check_matches_declaration(self, request: domain_pb2.RegisterChildRequest) -> None:
+        """Raises `WrongState` if the request has other settings than its waiting domain, which would keep its own."""
+        record = self._state.authority.records.get(request.domain_id)
+        if record is None or not record.awaits_controller:
+            return
+        sync = copy.copy(request.sync)
+        sync.overrides_settings = record.sync.overrides_settings  # Output only.
+        if (request.HasField("autonomy") and request.autonomy != record.autonomy) or (
+            request.HasField("sync") and sync != record.sync
+        ):
+            raise WrongState(
+                f"domain {record.domain} was declared with another autonomy or sync strategy",
+                domain=record.domain,
+                next_step="omit these options, and change the domain's file or use `souverixctl set authority`",
+            )
 
     def _add_child(self, context: WriteContext, child: DomainDeclaration) -> None:
         """Validates a new child controller, and adds its records to the pending write."""

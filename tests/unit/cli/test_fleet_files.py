@@ -275,6 +275,8 @@ async def test_a_domains_place_and_controller_are_set_only_at_creation(
         ("domain:\n  name: a\n  authority: {}", 3, "authority cannot be applied"),
         ("owner: a\n---\n# Note\ndomain:\n  name: a\n  controller:\n    key: 1", 7, "unknown field controller.key"),
         ("domain:\n  name: a\n  controller:\n    autonomy:", 4, "controller.autonomy cannot be cleared"),
+        ("domain:\n  name: a\n  controller: []", 3, "controller must be a mapping"),
+        ("domain:\n  name: a\n  controller:\n    autonomy: ''", 4, "controller.autonomy must be a mapping"),
         ("domain:\n  name: a\nauthority: {}", 3, "does not declare exactly one resource"),
         ("node:\n  spec:\n    tags:\n      - a\n      - 1", 5, "must be a string"),
         ("node:\n  spec:\n    labels:\n      a.b: 1", 4, "must be a string"),
