@@ -20,10 +20,15 @@ pytestmark = pytest.mark.timeout(1800)
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
 
-ROOT, ZONE, NODE = "hq.fleet.example", "zone-a1.fleet.example", "a1-gw-1.fleet.example"
+ROOT, ROOT_REPLICA = "hq-1.fleet.example", "hq-2.fleet.example"
+ZONE, NODE = "zone-a1.fleet.example", "a1-gw-1.fleet.example"
 REGION, *REPLICAS = (f"region-a-{number}.fleet.example" for number in (1, 2, 3))
 #: Children come first, so that the role must order the joins.
-DOMAINS = {ZONE: "edge-zone-a1", REGION: "region-a", ROOT: "global", **dict.fromkeys(REPLICAS, "region-a")}
+DOMAINS = {
+    ZONE: "edge-zone-a1",
+    **dict.fromkeys((REGION, *REPLICAS), "region-a"),
+    **dict.fromkeys((ROOT, ROOT_REPLICA), "global"),
+}
 
 #: The version of Ansible is that of Debian 12, the oldest one that the role supports.
 INSTALLED = ("ansible-core", "python3-apt")
@@ -111,7 +116,7 @@ def changes(played: str) -> dict[str, set[str]]:
 
 def test_three_levels_are_installed_and_a_region_grows_after_a_ca_rotation(deployment: Deployment) -> None:
     run, get, machines = deployment.run, deployment.get, deployment.machines
-    deployment.write_inventory(ZONE, REGION, ROOT)
+    deployment.write_inventory(ZONE, REGION, ROOT, ROOT_REPLICA)
 
     # The first run fails after the parent has admitted the zone, so the second must resume with the same token.
     machines[ZONE].run("systemctl", "mask", "souverix-controller@edge-zone-a1")
@@ -126,18 +131,20 @@ def test_three_levels_are_installed_and_a_region_grows_after_a_ca_rotation(deplo
     assert run("stat --format=%a ~/souverix-offline ~/souverix-offline/* | sort -u").split() == ["600", "700"]
     run("souverixctl pki inspect ~/souverix-offline")
     assert "disabled" in machines[ROOT].call("systemctl", "is-enabled", "etcd").stdout
+    assert f"{ROOT_REPLICA}:7443" in run("souverixctl config get-contexts")
     assert changes(deployment.play()) == {}
 
     run("souverixctl pki rotation start region-a")
     run("souverixctl pki rotation switch region-a --wait-timeout 2m")
     run("souverixctl pki rotation finish region-a --wait-timeout 2m")
-    deployment.write_inventory(ZONE, REGION, *REPLICAS, ROOT)
+    deployment.write_inventory(*DOMAINS)
+    assert changes(deployment.play("--check --limit 'region-*'"))["Copy the packages"] == {*REPLICAS}
     assert changes(deployment.play("-vvv --limit 'region-*'"))["Join as a replica"] == {*REPLICAS}
 
     servers = ",".join(f"{host}:7443" for host in (REGION, *REPLICAS))
     run(f"souverixctl config set-context region-a --server {servers} --domain region-a --tls ~/.config/souverix/global")
     wait_until(lambda: get("--context region-a get replicas").get("faultTolerance") == 1, "three voting replicas")
-    tokens = get("--context region-a get tokens")["tokens"]
+    tokens = get("--context region-a get tokens --domain region-a")["tokens"]
     states = [token["state"] for token in tokens if token["spec"]["kind"] == "ENROLLMENT_KIND_REPLICA"]
     assert states == ["JOIN_TOKEN_STATE_REVOKED"] * 2
     for host in (*DOMAINS, NODE):
@@ -146,7 +153,7 @@ def test_three_levels_are_installed_and_a_region_grows_after_a_ca_rotation(deplo
 
     # The region's replicas restart, but never all at once. They need no root for that.
     machines[ROOT].run("systemctl", "stop", "souverix-controller@global")
-    deployment.write_inventory(ZONE, REGION, *REPLICAS, ROOT, souverix_controller_settings="[history]\nstate_days = 99")
+    deployment.write_inventory(*DOMAINS, souverix_controller_settings="[history]\nstate_days = 99")
     played = run(PLAY_AND_READ.format(options="--limit 'region-*'", read="souverixctl --context region-a get nodes"))
     assert changes(played) == {
         "Configure the controller": {REGION, *REPLICAS},

@@ -16,7 +16,7 @@
   ansible.builtin.systemd:
     name: etcd
     enabled: false
-  when: souverix_etcd_package is changed # noqa: no-handler
+  when: souverix_etcd_package is changed and not ansible_check_mode # noqa: no-handler
 
 - name: Create the package cache directory
   ansible.builtin.file:
