@@ -246,6 +246,9 @@ class ValidityChecker:
         decisions.
         """
         next_sequence, end_sequence = stream_state.applied + 1, batch.signature.sequence
+        if not stream_state.applied and self._authority.get_path(stream.domain) is None:
+            # The first event may be the genesis. The stream's limit is unknown until that has been applied.
+            end_sequence = next_sequence
         limit, is_certified = self.limit(stream), False
         if limit is not None:
             reason = self._check_limit(stream, stream_state, batch, limit)

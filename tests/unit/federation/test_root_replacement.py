@@ -22,6 +22,7 @@ from federation.writes.root_replacement import (
     is_genesis_pending,
     write_genesis_step,
 )
+from souverix.internal.v1.event_pb2 import EventBatch
 from souverix.internal.v1.records_pb2 import Genesis, StreamRevocation
 from souverix.internal.v1.sync_pb2 import FindFork, ForkFound
 from souverix.trust.keys import Ed25519Verifier
@@ -211,3 +212,21 @@ def test_root_key_rotation_after_the_backup_survives() -> None:
 
     assert read_version(zone, ROOT) == "genuine"
     assert zone.state.keys.roots.current == new_root.public_key
+
+
+def test_a_forgery_in_the_batch_of_the_first_genesis_is_voided() -> None:
+    root = root_controller()
+    thief = copy_disk(root)
+    thief.write_policy(ROOT, "forged")
+    joined = EventBatch()
+    for batch in (batch for commit in thief.commits for batch in commit.batches):
+        joined.MergeFrom(batch)
+    joined.first_sequence = 1
+    zone = MemoryController("zone-control", "zone", root.root_signer)
+    zone.receive(thief.name, joined)
+    assert read_version(zone, ROOT) == "forged"
+
+    replace_keys(root)
+    offer(root, zone)
+
+    assert read_version(zone, ROOT) == ""
