@@ -19,7 +19,7 @@ from federation.state.applied import AppliedCommit
 from federation.state.citations import CitationChecker
 from federation.state.voided_events import VoidedEvents
 
-#: Number of waiting events that are searched for their domain's declaration. Every recheck repeats the search.
+#: Number of waiting events that are searched for their domain's authority records. Every recheck repeats the search.
 MAX_LOOKAHEAD_EVENTS = 4_096
 
 
@@ -73,6 +73,8 @@ class BatchApplier:
             if reason in PENDING_REASONS and self._adopt_later_declaration(stream, state):
                 applied_commit.record_authority_change(stream.domain)
                 continue
+            if reason == "TERM_UNKNOWN" and self._observe_later_term(stream, state):
+                continue
             if stream in self.voided.streams:
                 applied_count = max(0, state.applied + 1 - waiting[0].first_sequence)
                 self.voided.events.record_applied(stream.domain, waiting[0].writes[:applied_count])
@@ -108,21 +110,39 @@ class BatchApplier:
         """
         if stream.lane is not Lane.CONTROL or self.authority.get_record(stream.domain) is not None:
             return False
-        limit = self.validity.limit(stream)
-        events = ((batch, write) for batch in state.waiting for write in batch.writes if write)
-        declarations = [
-            (batch, write)
-            for batch, write in islice(events, MAX_LOOKAHEAD_EVENTS)
-            if write.aspect == AUTHORITY and not write.term and (limit is None or write.sequence <= limit.last)
-        ]
-        is_discarded = any(decision.discards for decision in self.validity.restrictions.decisions(stream))
-        if not declarations or is_discarded or self._check_declaration(stream, *declarations[-1]):
+        declarations = [(batch, write) for batch, write in self._list_waiting_records(stream, state) if not write.term]
+        if not declarations or self._check_declaration(stream, *declarations[-1]):
             return False
         self.authority.put(declarations[-1][1].body())
         return True
 
+    def _observe_later_term(self, stream: StreamId, state: StreamState) -> bool:
+        """Raises the domain's highest known term if one of the stream's waiting events validly starts a later term.
+
+        For example, the root grants a zone a key, a revocation voids the region's earlier transfer of the zone, and the
+        root repeats the transfer. The grant and the transfer would otherwise wait for each other.
+        """
+        highest_term = self.authority.highest_terms.get(stream.domain, 0)
+        for batch, write in self._list_waiting_records(stream, state):
+            if write.body().term > highest_term and not self._check_declaration(stream, batch, write):
+                self.authority.observe_term(write.body())
+                return True
+        return False
+
+    def _list_waiting_records(self, stream: StreamId, state: StreamState) -> list[tuple[ReceivedBatch, Write]]:
+        """Returns a stream's next authority records, except those that are revoked or may have been discarded."""
+        if any(decision.discards for decision in self.validity.restrictions.decisions(stream)):
+            return []
+        limit = self.validity.limit(stream)
+        events = ((batch, write) for batch in state.waiting for write in batch.writes if write)
+        return [
+            (batch, write)
+            for batch, write in islice(events, MAX_LOOKAHEAD_EVENTS)
+            if write.aspect == AUTHORITY and (limit is None or write.sequence <= limit.last)
+        ]
+
     def _check_declaration(self, stream: StreamId, batch: ReceivedBatch, write: Write) -> str:
-        """Checks an authority record of an unknown domain. Returns a rejection reason, or an empty string."""
+        """Checks an authority record ahead of its turn. Returns a rejection reason, or an empty string."""
         if self._declares_other_branch(stream, write):
             return "DOMAIN_UNKNOWN"
         keys, tree, signature = self.keys, self.authority, batch.signature

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from federation.events.chain import Verifier, is_pruned
-from federation.events.codec import Write
+from federation.events.codec import Term, Write
 from federation.events.identifiers import StreamId
 from federation.rules.restrictions import KnownInvalidations
 from federation.rules.streams import ReceivedBatch
@@ -137,7 +137,13 @@ class ObservedState(FederationState):
         # Its writer may have known a record that lost against a concurrent one.
         latest = tuple(self._terms.get(at, 0) for at in self.authority.get_path(stream.domain) or ())
         must_wait = write.aspect in ("authority", "key_grant") and stream.domain not in self.authority.retired
-        if must_wait and write.term > max(term, latest):
+        if must_wait and write.term > max(term, latest, *self._list_later_terms(stream, write, latest[:-1])):
             raise InvariantViolated(
                 "I4", f"{self.controller} applies {stream} {write.sequence} of term {write.term} under {term}"
             )
+
+    def _list_later_terms(self, stream: StreamId, write: Write, parent_term: Term) -> list[Term]:
+        """Returns the terms that a write's successors in its stream start, and for which it therefore cannot wait."""
+        waiting = (later for batch in self.streams[stream].waiting for later in batch.writes if later)
+        records = (later.body() for later in waiting if later.aspect == "authority" and later.sequence > write.sequence)
+        return [(*parent_term, record.term) for record in records]

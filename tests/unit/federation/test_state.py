@@ -4,6 +4,7 @@ from functools import partial
 
 import pytest
 
+from controller.pki.signing import Ed25519Signer
 from federation.errors import CorruptLog
 from federation.events import aspects
 from federation.events.aspects import AUTHORITY, NODE_SPEC
@@ -14,7 +15,7 @@ from federation.rules.evidence import MAX_EVIDENCE_PER_STREAM
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.receive import ReceiveResult
-from federation.writes.transfers import find_missing_transfer
+from federation.writes.transfers import authority_key, find_missing_transfer, plan_transfer
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2, node_pb2, policy_pb2
 from tests.support.fakes.memory_controller import ROOT, START_MS, MemoryController, child_controller, root_controller
@@ -212,6 +213,32 @@ def test_batch_stops_at_a_blocked_event_and_resumes_from_there(
     assert (stream_state.applied, len(stream_state.waiting)) == (stream_state.received, 0)
     assert get_version() == "v2"
     assert records(observer.replayed()) == records(observer.state)
+
+
+def test_a_repeated_transfer_unblocks_the_grant_that_precedes_it_in_its_stream(
+    root: MemoryController, region: MemoryController
+) -> None:
+    def transfer(writer: MemoryController) -> None:
+        record = plan_transfer(writer.state, writer.name, "zone", writer.name, force=True, reason="test")
+        writer.submit(lambda p: p.write(*authority_key("zone"), record, principal="user:test"))
+
+    zone = MemoryController("zone-control", "zone", root.root_signer)
+    root.declare("zone", "region-a", zone)
+    region.receive_from(root)
+    transfer(region)
+    root.receive_from(region)
+    root.grant_next_key(zone, Ed25519Signer.generate())
+    root.revoke_controller(region.name, {})
+    zone.receive_from(root)
+    stream = StreamId("zone", root.identity.origin, Lane.CONTROL)
+    assert zone.state.streams[stream].waiting_reason == "TERM_UNKNOWN"
+
+    transfer(root)
+    zone.receive_from(root)
+
+    assert stream not in zone.state.blocked
+    assert zone.state.authority.records["zone"] == root.state.authority.records["zone"]
+    assert records(zone.replayed()) == records(zone.state)
 
 
 def test_quarantining_a_stream_does_not_affect_others(root: MemoryController, region: MemoryController) -> None:
