@@ -463,7 +463,7 @@ class SessionDriver:
                 if result is ReceiveResult.NO_SPACE:
                     self._blocked_streams.add(stream)
                 elif result is ReceiveResult.KEY_AWAITED:
-                    self.session.await_key(batch.signature.key_id)
+                    self.session.await_key(batch)
                     self._schedule_wake()
             elif result is ReceiveResult.GAP and stream not in self._quarantined_streams:
                 self._fail("gap in the received events; reconnecting to compare stream positions")

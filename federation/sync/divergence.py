@@ -53,7 +53,9 @@ class DivergenceTracker:
         #: The local positions in upstream streams that were too short to show the child which fork is valid.
         self._incomplete_streams: dict[StreamId, int] = {}
         #: IDs of the keys that signed events from the peer, but are not in the log yet.
-        self.awaited_keys: set[str] = set()
+        self._awaited_keys: set[str] = set()
+        #: The local positions in this controller's own streams to which the peer has such events.
+        self._occupied_streams: dict[StreamId, int] = {}
         #: Streams in which the child is ahead and whose writer is unknown, so it could be upstream or downstream.
         self._unknown_writers: set[StreamId] = set()
         #: The positions at which the child is ahead, by upstream writer, and the number of that writer's keys known at
@@ -108,6 +110,12 @@ class DivergenceTracker:
             for stream in streams
         )
 
+    def await_key(self, stream: StreamId, key_id: str) -> None:
+        """Records that the peer has sent events that were not stored, because their key is unknown."""
+        self._awaited_keys.add(key_id)
+        if stream.origin.controller == self._state.controller:
+            self._occupied_streams.setdefault(stream, self._state.received(stream))
+
     @property
     def has_caught_up(self) -> bool:
         """Whether the local log has caught up with the peer's mismatched positions.
@@ -129,6 +137,7 @@ class DivergenceTracker:
             or self._has_revalidated_events()
             or self._has_completed_revoked_stream()
             or self._has_awaited_key()
+            or self._has_forked_own_stream()
             or (tree_changed and self._has_unrecorded_collision)
             or (tree_changed and self._has_expired_collision())
             or (tree_changed and self._has_new_revocation())
@@ -146,9 +155,16 @@ class DivergenceTracker:
         state = self._state
         return any(
             state.keys.has_key(writer, key_id)
-            for key_id in self.awaited_keys
+            for key_id in self._awaited_keys
             for writer in (*self._scope.get_upstream_writers(), self._scope.peer)
         )
+
+    def _has_forked_own_stream(self) -> bool:
+        """Returns whether this controller has used sequence numbers at which the peer has unverifiable events.
+
+        Those may be forged. The peer counts as having these positions, so it would not be sent the genuine events.
+        """
+        return any(self._state.received(stream) > sequence for stream, sequence in self._occupied_streams.items())
 
     def _has_revalidated_events(self) -> bool:
         """Returns whether a new key retirement may cover events from this peer that an earlier one has kept out."""

@@ -374,13 +374,16 @@ def compare(
 def _find_forged_forks(state: FederationState, unverified: Iterable[PeerPosition]) -> PeerQuery[dict[StreamId, int]]:
     """Returns where a child must truncate unverifiable events that contradict an ancestor's applied events.
 
-    A stolen predecessor of this controller can leave such events behind, so that the child rejects its revocation.
+    A stolen predecessor of this controller can leave such events behind, so that the child rejects its revocation. It
+    can do the same in the streams of its replacement, so those count too once this controller has been revoked.
     """
-    ancestors = state.authority.list_upstream_controllers(state.controller)
+    writers = set(state.authority.list_upstream_controllers(state.controller))
+    if state.validity.restrictions.revoked_incarnation(state.controller):
+        writers.add(state.controller)
     applied = {
         stream: state.streams[stream].applied
         for stream, *_ in unverified
-        if stream.origin.controller in ancestors and state.received(stream)
+        if stream.origin.controller in writers and state.received(stream)
     }
     forks = yield from _find_forks(state, list(applied))
     return {stream: signature.sequence for stream, signature in forks.items() if signature.sequence < applied[stream]}

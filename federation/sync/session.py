@@ -228,11 +228,9 @@ class SyncSession:
         credit = self._intake.build_credit_frame(size_bytes, now_ms)
         return send_effects([*self._acknowledgements.build_ack_frames(streams), credit])
 
-    def await_key(self, key_id: str) -> None:
-        """Restarts the session once the signing key `key_id` is in the local log, so that the peer resends its
-        events.
-        """
-        self._divergence.awaited_keys.add(key_id)
+    def await_key(self, batch: event_pb2.EventBatch) -> None:
+        """Restarts the session once the key of an unstored batch is in the local log, so that the peer resends it."""
+        self._divergence.await_key(stream_from_message(batch.stream), batch.signature.key_id)
 
     def withhold(self, streams: Iterable[StreamId]) -> None:
         """Excludes the streams in `ForkResult.withheld` from sending. Must be called before `on_compared`."""

@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from controller.sync.bundle.ledger import BundleLedger
 from federation.errors import PeerError
+from federation.events.aspects import KEY_GRANT
 from federation.events.codec import stream_from_message
-from federation.events.identifiers import StreamId
+from federation.events.identifiers import Key, StreamId
 from federation.sync.bundle_forks import BundleForkDetector, plan_bundle_truncations
 from federation.sync.bundles import BatchStatus, BundleChecker, BundleSelection, clamp_peer_positions, stream_positions
 from federation.sync.link_scope import LinkScope
@@ -220,6 +221,9 @@ def _import(at: Replica, bundle: Bundle) -> Generator[list[Decide], list[Any], s
         return "its key is revoked"
     if state.keys.is_retired(sender.name, sender.domain, key_id):
         return "its key has been changed"
+    grants = sender.fleet.history.by_key.get(Key(sender.domain, f"controllers/{sender.name}", KEY_GRANT), ())
+    if sender.parent is not None and all(grant.body().key_id != key_id for grant in grants):
+        return "its key was never granted"  # No chain of endorsements can lead to such a key.
     forks, checker = BundleForkDetector(scope, at.identity.incarnation), BundleChecker(scope)
     at.search(forks.start(manifest.held, ledger.rejected_versions(sender.name)))
     if forks.lost_incarnation:

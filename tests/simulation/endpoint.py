@@ -276,7 +276,7 @@ class Endpoint:
                     self._quarantined.add(stream)
                 elif result is ReceiveResult.KEY_AWAITED:
                     self._quarantined.add(stream)
-                    self.session.await_key(batch.signature.key_id)
+                    self.session.await_key(batch)
             if any(
                 result is ReceiveResult.GAP and stream not in self._quarantined
                 for stream, result in zip(streams, results, strict=True)

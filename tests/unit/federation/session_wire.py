@@ -153,7 +153,7 @@ class SessionEnd:
         self.results += results
         for batch, result in zip(effect.batches, results, strict=True):
             if result is ReceiveResult.KEY_AWAITED:
-                self.session.await_key(batch.signature.key_id)
+                self.session.await_key(batch)
         streams = [stream_from_message(batch.stream) for batch in effect.batches]
         self.execute_effects(self.session.on_ingested(streams, effect.size, self.now_ms))
         self.wake()

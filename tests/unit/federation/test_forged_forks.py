@@ -1,4 +1,4 @@
-"""A child makes its parent drop a forgery that the parent has stored while it lacked the grant of the child's key."""
+"""A controller makes its peer drop a forgery that the peer has stored, because it could not verify the signing key."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ from federation.events.chain import extend_chain, sign_chain
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, StreamId
 from federation.sync.fork_search import plan_child_truncations
+from federation.writes.receive import ReceiveResult
 from federation.writes.repair import truncate
 from souverix.internal.v1 import event_pb2, sync_pb2
-from tests.support.fakes.memory_controller import MemoryController, continue_fork_search
-from tests.unit.federation.session_wire import connect_and_sync
+from tests.support.fakes.memory_controller import MemoryController, child_controller, continue_fork_search
+from tests.unit.federation.session_wire import connect_and_sync, exchange_frames
 
 _Ends = dict[StreamId, event_pb2.BatchSignature]
 
@@ -86,3 +87,31 @@ def test_a_child_can_truncate_only_unverified_events_of_its_subtree(
     ):
         with pytest.raises(PeerError, match="only unverified events of its subtree"):
             plan(root, child, stream, sequence)
+
+
+def test_a_replacement_repairs_a_childs_forgery_of_its_stream_when_it_writes_there(
+    root: MemoryController, region: MemoryController
+) -> None:
+    zone = child_controller(region, "zone-control", "zone")
+    root.receive_from(region)
+    root.revoke_controller(region.name)
+    region.signer = Ed25519Signer.generate()
+    root.grant_key(region.name, region.signer.public_key)
+    region.receive_from(root)
+    region.start_next_incarnation()
+    child_end, parent_end = connect_and_sync(zone, region)
+    thief = MemoryController(region.name, "region-a", root.root_signer, region.identity.incarnation)
+    thief.write_policy("region-a", "forged")
+    zone.receive_from(thief)
+    child_end.wake()
+    exchange_frames(child_end, parent_end)
+    assert ReceiveResult.KEY_AWAITED in parent_end.results
+    was_closed = parent_end.closed is not None
+
+    region.write_policy("region-a", "genuine")
+    parent_end.wake()
+
+    assert (was_closed, parent_end.closed is not None) == (False, True)
+    _, parent_end = connect_and_sync(zone, region)
+    assert parent_end.comparison is not None
+    assert parent_end.comparison.peer_truncations == {stream_of(region): 0}
