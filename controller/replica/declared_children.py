@@ -72,6 +72,22 @@ def check_can_attach(state_view: StateView, domain: str, controller: str, level:
         )
 
 
+def require_parent_authority(state: FederationState, domain: str) -> None:
+    """Raises `WrongState` unless this controller is the master-of-record of a declared domain's parent.
+
+    A join transfers the domain's authority. If any other controller accepted it, one term could get two masters, or
+    the master-of-record could be deleting the domain at the same time.
+    """
+    parent = state.authority.records[domain].parent
+    if not state.authority.is_master_of_record(state.controller, parent):
+        raise WrongState(
+            f"only the master-of-record of {parent} may give domain {domain} its controller",
+            domain=domain,
+            next_step=f"run `souverixctl federation transfer-authority {parent} --to {state.controller}` first, or use "
+            "`souverixctl federation register-child`",
+        )
+
+
 def _find_use(state_view: StateView, domain: str) -> str:
     """Returns why a subtree is already in use and cannot get a new controller, or an empty string.
 
@@ -109,20 +125,11 @@ def write_attachment(
         ca_certificates: The domain's DER-encoded CA certificates, if any.
 
     Raises:
-        WrongState: If the domain does not await a controller, and this is not the parent's master-of-record.
-        FederationError: As `check_can_attach` does, or if `write` fails.
+        FederationError: As `check_can_attach` and `require_parent_authority` do, or if `write` fails.
     """
-    tree, own_controller = proposal.state.authority, proposal.identity.controller
+    tree = proposal.state.authority
     check_can_attach(proposal, child.domain, child.controller, child.level)
-    declared = tree.records[child.domain]
-    # The parent's master-of-record could be deleting the domain, which would lock its new controller out.
-    if not (declared.awaits_controller or tree.is_master_of_record(own_controller, declared.parent)):
-        raise WrongState(
-            f"domain {child.domain} was declared without a controller, so only the master-of-record of "
-            f"{declared.parent} can give it one",
-            domain=child.domain,
-            next_step=f"transfer {declared.parent} to {own_controller} first",
-        )
+    require_parent_authority(proposal.state, child.domain)
     # Earlier requests in the commit must not decide whether the subdomains are transferred.
     max_size_bytes = proposal.size + FULL_BYTES
     attach_controller(write, tree, child, ca_certificates)

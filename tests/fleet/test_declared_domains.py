@@ -71,6 +71,17 @@ def test_three_declared_levels_join_and_keep_their_declarations(fleet: Fleet) ->
     assert "already been used" in region.ctl("create token region --child zone", code=4).err
 
 
+def test_a_token_joins_a_declared_domain_only_at_the_master_of_record_of_its_parent(fleet: Fleet) -> None:
+    root, region = fleet.root, fleet.add_controller("region")
+    declare(region, "zone", "region")
+    root.ctl("federation transfer-authority region --to global-control --force --reason test")
+    fleet.advance(seconds=1)
+
+    error = region.ctl("create token region --child zone", code=4).err
+
+    assert "transfer-authority region --to region-control" in error
+
+
 def test_a_declared_site_joins_across_an_air_gap(fleet: Fleet) -> None:
     root = fleet.root
     declare(root, "island", level="AUTHORITY_LEVEL_AUTONOMOUS")
@@ -199,10 +210,11 @@ def test_a_secret_that_is_encrypted_for_an_ancestor_stays_out_until_the_join(fle
 
 def test_only_the_master_of_record_of_the_parent_gives_a_controller_to_a_plain_domain(fleet: Fleet) -> None:
     root, region = fleet.root, fleet.add_controller("region")
-    root.ctl("federation transfer-authority region --to global-control --wait")
     root.ctl("create domain zone --parent region")
     fleet.advance(seconds=5)
     token = region.create_token("--child", "zone")
+    root.ctl("federation transfer-authority region --to global-control --wait")
+    fleet.advance(seconds=5)
     fleet.partition(region)
     root.ctl("delete domain zone")
 

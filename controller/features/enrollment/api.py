@@ -33,7 +33,7 @@ from controller.fleet.state_view import StateView, get_subject_domains, timestam
 from controller.fleet.twin.fields import check_id, check_node_spec, check_text
 from controller.pki.issuing import Issuer
 from controller.replica.children import check_child_level, id_conflict_reason
-from controller.replica.declared_children import check_can_attach, is_declared_child
+from controller.replica.declared_children import check_can_attach, is_declared_child, require_parent_authority
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.node_rules import NEW_ID_HINT, OPERATE, check_autonomy, check_not_retired
 from controller.replica.replica import Replica
@@ -302,6 +302,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
                 problem = f"domain {child} has no controller to replace"
                 raise WrongState(problem, subject=subject, next_step="run the command again without --replace")
             check_can_attach(self._state, child, controller, spec.level)
+            require_parent_authority(self._state, child)
         elif spec.replace:
             if blocker:
                 next_step = (
