@@ -35,7 +35,7 @@ def admit_command(controller: str) -> str:
 def describe_missing_grant(parent: str) -> str:
     """Returns the status of a child that `parent` does not recognize, and that has no grant to present."""
     return (
-        f"this controller has never synced with {parent}, so it cannot prove its membership; "
+        f"this controller has not received its grant from {parent}, so it cannot prove its membership; "
         "register it at the parent, or delete its configuration and data and join with a new token"
     )
 

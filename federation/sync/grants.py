@@ -98,8 +98,10 @@ class Grant:
 def read_grant(state: FederationState, domain: str, parent: str) -> LogQuery[sync_pb2.SignedGrant]:
     """Reads this controller's proof of membership: the events in which `parent` declared its domain, key and CA.
 
-    The result is truncated to the grant size limits, and is empty before the first sync.
+    The result is truncated to the grant size limits, and is empty until the controller has received its join.
     """
+    if state.authority.get_record(domain) is not None and not state.authority.has_controller(domain):
+        return sync_pb2.SignedGrant()
     subject = f"controllers/{state.controller}"
     current_writes: Sequence[Write] = (
         *state.siblings(Key(domain, subject, KEY_GRANT)),
@@ -193,7 +195,11 @@ def verify_grant(state: FederationState, own_domain: str, signed_grant: sync_pb2
     # The excerpts of a replaced child need not go back to its join.
     record = records[-1] if records else keys and state.authority.get_record(keys[-1].body().domain)
     if not (keys and record and (record.parent, record.controller) == (own_domain, keys[-1].body().controller)):
-        raise GrantRejected(f"the membership grant does not declare a child of {own_domain}")
+        raise GrantRejected(
+            f"the membership grant does not declare a child of {own_domain}. If an upstream controller has registered "
+            f"the child, and {state.controller} still lacks it after recovery mode has ended, the child must join with "
+            "a new token"
+        )
     revocations = (write.body() for write in writes if write.aspect == STREAM_REVOKED)
     revoked_incarnation = max(
         (revocation.incarnation for revocation in revocations if not revocation.positions_only), default=""

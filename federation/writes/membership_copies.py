@@ -286,5 +286,7 @@ def is_lost(state: FederationState, own_domain: str, decision: MembershipDecisio
 def reinstate(proposal: Proposal, decision: MembershipDecision) -> None:
     """Rewrites a lost record with its original author and timestamp, so that newer records still take precedence."""
     key, write = decision
-    context = join([(write.context, write.dot)])
+    # Citing an event also supersedes its stream's earlier values, and any event that reuses its number after a
+    # rollback. Those can be concurrent authority records, so such a record stays next to its equal original.
+    context = write.context if key.aspect == AUTHORITY else join([(write.context, write.dot)])
     proposal.write(*key, write.body(), principal=write.principal, hlc=write.hlc, context=context)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from federation.errors import SigningKeyNotActive
 from federation.events.identifiers import Lane, Origin, StreamId
-from federation.events.incarnations import get_generation, is_restored
+from federation.events.incarnations import get_generation, is_restored, is_valid_incarnation
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN, OUT_OF_SCOPE
 from federation.rules.restrictions import STREAM_REVOKED
 from federation.state.moves import MOVING_AWAY, MOVING_IN, pause_reason
@@ -61,7 +61,8 @@ def check_signing_key(state: FederationState, origin: Origin, domain: str, key_i
         # Peers would reject the stream, because its key was revoked or its generation is not granted.
         return KEY_NOT_VALID
     if not has_grant:
-        return ""
+        # A revocation can arrive without any grant, and leaves no incarnation in which to write.
+        return "" if is_valid_incarnation(origin.incarnation) else KEY_NOT_VALID
     if keys.is_retired(origin.controller, domain, key_id):
         return KEY_SUPERSEDED
     stream = StreamId(domain, origin, Lane.CONTROL)

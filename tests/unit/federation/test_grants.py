@@ -8,6 +8,7 @@ from unittest import mock
 
 import pytest
 
+from federation.errors import SigningKeyNotActive
 from federation.events.aspects import KEY_GRANT, POLICY, STREAM_REVOKED
 from federation.events.chain import build_placeholder, is_pruned, sign_chain
 from federation.events.codec import EventDecoder, stream_from_message
@@ -16,6 +17,8 @@ from federation.sync import grants
 from federation.sync.grants import GrantRejected, admit, lost_incarnation, read_grant, verify_grant
 from federation.writes.domains import DomainDeclaration, attach_controller
 from federation.writes.proposal import Proposal
+from federation.writes.stream_revocation import build_revocation
+from federation.writes.transfers import authority_key
 from souverix.internal.v1.sync_pb2 import SignedGrant
 from souverix.v1 import authority_pb2, domain_pb2, policy_pb2
 from tests.support.fakes.memory_controller import (
@@ -277,3 +280,41 @@ def test_a_lost_join_does_not_displace_a_later_one(root: MemoryController, decla
     grant = verify_grant(root.state, ROOT, grant_of(declared_zone, root))
     with pytest.raises(GrantRejected, match="different domain"):
         root.submit(lambda proposal: admit(proposal, grant))
+
+
+def test_a_child_that_has_received_only_its_declaration_has_no_grant(root: MemoryController) -> None:
+    root.declare("zone", ROOT)
+    child = MemoryController("zone-control", "zone", root.root_signer)
+    child.receive_from(root)
+
+    assert not grant_of(child, root).batches
+
+
+def test_a_child_that_knows_its_revocation_but_has_no_grant_cannot_write(root: MemoryController) -> None:
+    root.declare("zone", ROOT)
+    child = MemoryController("zone-control", "zone", root.root_signer)
+    revocation = build_revocation(root.state, child.name, "zone", {}, "stolen")
+    subject = f"controllers/{child.name}"
+    root.submit(lambda proposal: proposal.write("zone", subject, STREAM_REVOKED, revocation, principal="user:test"))
+    child.receive_from(root)
+    child.start_next_incarnation()
+
+    with pytest.raises(SigningKeyNotActive):
+        child.write_policy("zone", "v1")
+
+
+def test_admitting_a_child_does_not_supersede_an_edit_that_its_join_had_not_seen(root: MemoryController) -> None:
+    root.declare("zone", ROOT)
+    backup_end = len(root.commits)
+    child = join_declared_zone(root)
+    child.receive_from(root)
+    grant = verify_grant(root.state, ROOT, grant_of(child, root))
+    root.set_back(backup_end)
+    key = authority_key("zone")
+    edit = root.submit(lambda proposal: proposal.write(*key, key.require(proposal), principal="user:test"))
+    root.continue_after_incarnation("1")
+
+    root.submit(lambda proposal: admit(proposal, grant))
+
+    assert root.state.authority.has_controller("zone")
+    assert edit.dot in [write.dot for write in root.state.siblings(key)]
