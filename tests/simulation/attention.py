@@ -36,6 +36,7 @@ from tests.simulation.backups import Backup
 from tests.simulation.bundles import MemoryLedger
 from tests.simulation.fleet import Controller, Fleet, leader_of
 from tests.simulation.history import REPAIR
+from tests.simulation.observed_state import has_joined
 from tests.simulation.replica import Decide
 from tests.simulation.simulated_log import SimulatedLog
 from tests.simulation.theft.record import THIEF
@@ -87,6 +88,8 @@ def _iter_actions(fleet: Fleet) -> Iterator[Action]:
         )
         if controller.predecessor and controller.domain not in leader_of(parent).state.authority.records:
             continue  # The parent rejects a replacement token for an unknown domain.
+        if leader_of(parent).state.authority.find_awaiting_domain(controller.domain):
+            continue  # Only a join can grant the first key.
         if not needs_replacement and find_command_to_unblock_grants(leader_of(controller).state, controller.domain):
             continue  # The item for an inactive key asks for the same transfer as the stream's item.
         if is_in_lost_generation(leader_of(controller).state, leader_of(controller).identity.origin):
@@ -97,7 +100,7 @@ def _iter_actions(fleet: Fleet) -> Iterator[Action]:
             yield from _ask_parent(parent, controller.domain, f"grants {controller.name} a key", command)
     for controller in members[1:]:
         parent = fleet.controller_of_domain[controller.parent_domain]
-        if controller.domain not in leader_of(parent).state.authority.records:
+        if not has_joined(leader_of(parent).state, controller.domain):
             continue  # The new key travels in a bundle, which a parent cannot export to a forgotten child.
         if not _list_items(check_revocation, parent, parent.domain) and any(
             "change-key" in item.message for item in _list_items(check_revocation, controller, parent.domain)
@@ -203,7 +206,7 @@ def _require_site_item(site: Controller, advice: str, rejection: str = "rejected
     # These are the signals of `controller.sync.dialer`.
     if site.courier is not None:
         signals.provide(UnknownToParent, partial(check_grant_received, state, site.domain, parent.name))
-    elif leader_of(parent).state.authority.get_record(site.domain) is None:
+    elif not leader_of(parent).state.authority.has_controller(site.domain):
         signals.provide(UnknownToParent, lambda: [UnknownToParent(rejection)])
     else:
         signals.provide(RetirementNotice, lambda: [RetirementNotice("retired")])

@@ -58,7 +58,7 @@ class Backups:
         self._fleet = fleet
         self._world = fleet.world
         #: Number of restores of each controller.
-        self._restores: Counter[str] = Counter()
+        self.restores: Counter[str] = Counter()
         #: Counts replaced stream versions by controller, number of earlier restores and last chain hash.
         self._given_up: Counter[tuple[str, int, bytes]] = Counter()
         #: The children whose versions have replaced each of those.
@@ -82,7 +82,7 @@ class Backups:
             restore_ms = world.between(taken_ms + 100, last_ms)
             for controller in site:
                 world.after(
-                    taken_ms, self._back_up_and_schedule_restore, controller, restore_ms - taken_ms, is_announced
+                    taken_ms, self.back_up_and_schedule_restore, controller, restore_ms - taken_ms, is_announced
                 )
             if site[0].parent is not None and world.happens(DIVIDED):
                 self._write_diverging_histories(site[0], taken_ms, restore_ms)
@@ -124,7 +124,8 @@ class Backups:
         else:
             self._world.after(50, self._write, controller)
 
-    def _back_up_and_schedule_restore(self, controller: Controller, restored_after_ms: int, is_announced: bool) -> None:
+    def back_up_and_schedule_restore(self, controller: Controller, restored_after_ms: int, is_announced: bool) -> None:
+        """Takes a backup now, and restores it later."""
         self._world.after(restored_after_ms, self.restore, controller, self.take(controller), is_announced)
 
     def take(self, controller: Controller) -> Backup:
@@ -163,7 +164,7 @@ class Backups:
         controller.incarnation, controller.ledger = backup.incarnation, MemoryLedger(backup.ledger)
         controller.oldest_signer = backup.signer
         history.forgetful.add(controller.name)
-        self._restores[controller.name] += 1
+        self.restores[controller.name] += 1
         self.on_disk_replaced(controller)
         for replica in controller.replicas:
             self._world.after(self._world.between(20, 400), replica.come_online)
@@ -173,7 +174,7 @@ class Backups:
         for truncation in repair.truncations:
             if truncation.dropped_sequence == truncation.last_sequence:
                 continue
-            version = (controller.name, self._restores[controller.name], truncation.dropped_hash)
+            version = (controller.name, self.restores[controller.name], truncation.dropped_hash)
             self._given_up[version] += 1
             if self._fleet.by_name[repair.peer].parent == controller.number:
                 self._adopted_from[version].add(repair.peer)

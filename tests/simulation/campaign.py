@@ -108,7 +108,9 @@ class Summary:
             f"name_collisions={figures.name_collisions} retirements={figures.retirements} "
             f"moves={figures.moves} rollouts={figures.rollouts} reinstated={figures.reinstated} "
             f"admissions={figures.admissions} bundles={figures.bundles} attacks={figures.attacks} "
-            f"failures={len(self.failures)}"
+            f"declared_joins={figures.declared_joins} joins_after_restore={figures.joins_after_restore} "
+            f"lost_joins={figures.lost_joins} contested_declarations={figures.contested_declarations} "
+            f"waiting_writes={figures.waiting_writes} failures={len(self.failures)}"
         )
 
 

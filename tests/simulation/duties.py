@@ -138,16 +138,16 @@ def _ignore(value: Any, error: Exception | None) -> None:
     """Ignores the outcome, because failed work is retried after the next change."""
 
 
-def _is_master_of_record(replica: Replica, domain: str) -> bool:
+def _can_register_children(replica: Replica, domain: str) -> bool:
     record = replica.state.authority.records.get(domain)
-    return record is not None and record.master_of_record == replica.controller.name
+    return record is not None and record.master_of_record == replica.controller.name and not record.awaits_controller
 
 
 def _declare(replica: Replica) -> None:
     get_record = replica.state.authority.get_record
     for child in replica.controller.fleet.controllers:
         parent = child.parent_domain if child.joins_at_start else ""
-        if parent and get_record(child.domain) is None and _is_master_of_record(replica, parent):
+        if parent and get_record(child.domain) is None and _can_register_children(replica, parent):
             replica.later(
                 replica.world.between(0, 300),
                 replica.submit,
@@ -158,7 +158,7 @@ def _declare(replica: Replica) -> None:
 
 def _declare_child(replica: Replica, child: Controller, proposal: Proposal) -> None:
     is_known = replica.state.authority.get_record(child.domain) is not None
-    if not is_known and _is_master_of_record(replica, child.parent_domain):
+    if not is_known and _can_register_children(replica, child.parent_domain):
         write_declaration(proposal, child)
 
 

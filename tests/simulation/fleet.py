@@ -34,6 +34,7 @@ from tests.simulation.simulated_log import SimulatedLog
 from tests.simulation.world import World
 
 if TYPE_CHECKING:
+    from tests.simulation.declared_domains import DeclaredDomains
     from tests.simulation.rollouts.harness import Rollouts
 
 #: Maximum depth below the root.
@@ -273,6 +274,8 @@ class Controller:
         leader = self.leader
         if leader is None or self.uplink is not None or self.parent is None or self.has_left:
             return
+        if self.fleet.declared is not None and not self.fleet.declared.may_connect(self):
+            return  # It has no credentials before its join.
         parent = self.fleet.controllers[self.parent]
         above = parent.leader
         link = self.fleet.network.links[self.number]
@@ -329,6 +332,8 @@ class Fleet:
         self.rollouts: Rollouts | None = None
         #: The move of a site; None if there is none.
         self.moving: SiteMove | None = None
+        #: The domains that are declared before their controllers join; None if there are none.
+        self.declared: DeclaredDomains | None = None
         #: How many events a child may send. 0: no limit.
         self.child_events = 0
         #: The highest limit that an operator sets.
@@ -426,6 +431,8 @@ class Fleet:
 
     def may_connect(self, child: Controller) -> bool:
         """Returns whether a child can reach its parent's leader."""
+        if self.declared is not None and not self.declared.may_connect(child):
+            return False
         return self.rollouts is None or child.domain not in self.rollouts.partitioned
 
     def reconcile(self, replica: Replica, applied: AppliedCommit | None) -> None:
@@ -439,6 +446,8 @@ class Fleet:
             self.rollouts.note(replica, applied)
         if self.moving is not None:
             self.moving.perform(replica)
+        if self.declared is not None:
+            self.declared.observe(replica)
 
     def _bootstrap(self) -> None:
         root = self.root
@@ -493,6 +502,8 @@ class Fleet:
                 replica.when_awake(duties.check_clocks, replica)
         if self.rollouts is not None:
             self.rollouts.tick()
+        if self.declared is not None:
+            self.declared.tick()
 
 
 def leader_of(controller: Controller) -> Replica:

@@ -95,6 +95,15 @@ class Statistics:
     reinstated: int = 0
     #: Zones that were admitted with their grant after a restore.
     admissions: int = 0
+    #: Joins to domains that were declared first, and those among them whose parent was restored in between.
+    declared_joins: int = 0
+    joins_after_restore: int = 0
+    #: How often a restore or a revocation has returned a controller to the time between a declaration and its join.
+    lost_joins: int = 0
+    #: Domains that were declared or edited concurrently with another declaration, an edit or their join.
+    contested_declarations: int = 0
+    #: Writes in domains that awaited their controller.
+    waiting_writes: int = 0
     bundles: int = 0
     operator_actions: int = 0
     #: A thief's connections and bundles, and those among them whose target knew of the revocation.

@@ -47,6 +47,8 @@ def check(fleet: Fleet) -> None:
     _check_in_sync(fleet, states)
     _check_authority(fleet, states)
     _check_convergence(fleet, states)
+    if fleet.declared is not None:
+        fleet.declared.check()
     _check_merge(fleet, states, stored)
     _check_deletions(fleet, root)
     _check_durability(fleet)

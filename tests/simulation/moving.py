@@ -33,6 +33,7 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import records_pb2
 from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply, ParentOffer
 from souverix.v1 import node_pb2, policy_pb2
+from tests.simulation.observed_state import has_joined
 from tests.simulation.world import InvariantViolated
 
 if TYPE_CHECKING:
@@ -98,7 +99,7 @@ class SiteMove:
             if not get_known_moves(proposal.state):
                 source, parent = self._source.domain, self._parent.domain
                 state = proposal.state
-                if not state.authority.records.keys() >= {source, parent} or self._is_blocked(proposal):
+                if not all(has_joined(state, domain) for domain in (source, parent)) or self._is_blocked(proposal):
                     raise WrongState("the move is blocked")
                 move = DomainMove(source=source, parent=parent, successor=self._domain, principal=PRINCIPAL)
                 moves.start_move(proposal, move)

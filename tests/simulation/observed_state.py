@@ -1,4 +1,4 @@
-"""Checks invariants I4, I5 and I9 whenever an event takes effect."""
+"""Checks invariants I4, I5, I9 and I45 whenever an event takes effect."""
 
 from __future__ import annotations
 
@@ -15,6 +15,11 @@ from souverix.internal.v1 import event_pb2
 from tests.simulation.history import SHARED_IDS, History
 from tests.simulation.theft.record import TheftObserver
 from tests.simulation.world import InvariantViolated
+
+
+def has_joined(state: FederationState, domain: str) -> bool:
+    """Returns whether a domain is active, and has a controller."""
+    return domain in state.authority.records and state.authority.has_controller(domain)
 
 
 class ObservedState(FederationState):
@@ -34,6 +39,8 @@ class ObservedState(FederationState):
         self._effects: dict[StreamId, int] = {}
         self._removed: set[tuple[StreamId, int]] = set()
         self._granted: set[str] = set()
+        #: The domains whose joins have been applied.
+        self._joined: set[str] = set()
         self._terms: dict[str, int] = {}
         #: The IDs of the requests whose writes have been applied.
         self.executed: set[str] = set()
@@ -49,6 +56,9 @@ class ObservedState(FederationState):
         """Applies a commit, and checks the resulting digests."""
         applied = super().apply(offset, commit, prepared_batches)
         self._history.digests.check_commit(self, applied, self._removed)
+        for domain in sorted(self._joined) if applied.authority_changed else ():
+            if (record := self.authority.get_record(domain)) is not None and record.awaits_controller:
+                raise InvariantViolated("I45", f"{self.controller} has the join of {domain}, but still waits for it")
         return applied
 
     def _append_batch(
@@ -112,6 +122,8 @@ class ObservedState(FederationState):
         self._terms[stream.domain] = max(self._terms.get(stream.domain, 0), record.term)
         if stream.domain in SHARED_IDS:
             return
+        if record.controller:
+            self._joined.add(stream.domain)
         known = self._history.masters.setdefault((stream.domain, tuple(record.since)), record.master_of_record)
         if known == record.master_of_record:
             return

@@ -176,6 +176,14 @@ def _rank_without(**ignored: Any) -> Make:
     return lambda original: lambda state, key, write: original(state, key, write)._replace(**ignored)
 
 
+def _rank_joins_by_term(original: Callable[..., Any]) -> Callable[..., Any]:
+    def rank(state: FederationState, key: Any, write: Any) -> Any:
+        precedence = original(state, key, write)
+        return precedence._replace(term=(*write.term, write.body().term)) if write.aspect == "authority" else precedence
+
+    return rank
+
+
 def _ignore_marks(original: Callable[..., Any]) -> Callable[..., Any]:
     return lambda unconfirmed, last_write_wins: original(unconfirmed=unconfirmed, last_write_wins=False)
 
@@ -391,6 +399,7 @@ PLANTED: dict[str, PlantedBug] = {
     "thief-reclaims-node": PlantedBug("I41", node_chains_module, "_has_left_subtree", _always(False)),
     "pruned-batches-unverified": PlantedBug("I41", verification_module, "matches_signature", _trust_pruned_batches),
     "forged-epoch-wins": PlantedBug("I42", placement_module, "_iter_epochs", _always(())),
+    "joins-outranked": PlantedBug("I45", FederationState, "rank", _rank_joins_by_term),
     "never-resent": PlantedBug("I15", Outbox, "reposition", _always(None)),
     "never-judged-again": PlantedBug("I15", BatchApplier, "advance", _leave_blocked),
 }

@@ -9,6 +9,7 @@ from functools import partial
 from tests.simulation import invariants
 from tests.simulation.attention import follow_attention_items
 from tests.simulation.clients import Clients
+from tests.simulation.declared_domains import choose_declared_domains
 from tests.simulation.fleet import TICK_MS, Fleet
 from tests.simulation.history import Statistics
 from tests.simulation.mix import FAULTY_MS, Mix, draw_kinds
@@ -58,6 +59,8 @@ def simulate_fleet(
     """
     world = World(seed, verbose=verbose)
     fleet = Fleet(world, world.rng.choice(ROLLOUT_TREES) if with_rollouts else parents)
+    if not (with_rollouts or fleet.rollout_terms.is_on):
+        choose_declared_domains(fleet, fleet.controllers[1:])
     gc.disable()
     try:
         _play(fleet, Mix(fleet, draw_kinds(world) if kinds is None else kinds), with_rollouts=with_rollouts)
@@ -71,6 +74,9 @@ def _play(fleet: Fleet, mix: Mix, *, with_rollouts: bool) -> None:
     world = fleet.world
     fleet.start()
     _plan_requests(world, mix.clients, mix.plan(300, FAULTY_MS - 100))
+    if fleet.declared is not None:
+        for child in fleet.declared.children:
+            fleet.declared.plan(child, 300, FAULTY_MS - 100, mix.kinds)
     rollouts = RandomHistory(fleet) if with_rollouts or fleet.rollout_terms.is_on else None
     if rollouts is not None:
         rollouts.plan(FAULTY_MS - 200)

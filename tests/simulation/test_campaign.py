@@ -10,12 +10,15 @@ from tests.simulation.history import History
 from tests.simulation.mix import SHARES
 from tests.simulation.planted import PLANTED
 from tests.simulation.run import simulate, simulate_fleet, simulate_rollouts
+from tests.simulation.theft.play import simulate_theft
 
 #: The fuzzing stage of a release runs a thousand.
 FLEETS = 10
 
+DECLARED_SHARE = "tests.simulation.declared_domains.WITH_DECLARED_DOMAINS"
+
 #: The invariants that this simulation checks. Other tests check the rest.
-INVARIANTS = {f"I{number}" for number in (*range(1, 8), *range(9, 13), *range(15, 45))}
+INVARIANTS = {f"I{number}" for number in (*range(1, 8), *range(9, 13), *range(15, 46))}
 
 
 @pytest.mark.parametrize(
@@ -42,6 +45,25 @@ def test_invariants_hold_for_combined_faults_at_three_levels(kinds: str, monkeyp
         simulate_fleet(seed, parents=(0, 0, 1), kinds={"partition", "crash", "transfer", *kinds.split()})
 
 
+@pytest.mark.parametrize("scenario", ["faults", "disasters", "theft"])
+def test_domains_are_declared_first_around_partitions_and_restores(
+    scenario: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(DECLARED_SHARE, 1.0)
+    monkeypatch.setattr("tests.simulation.declared_domains.DECLARED_FIRST", 1.0)
+    monkeypatch.setattr("tests.simulation.fleet.WITH_ROLLOUTS", 0.0)
+
+    summary = run_range(0, FLEETS, scenario=scenario)
+
+    assert not summary.failures, "\n".join(map(str, summary.failures))
+    figures = summary.figures
+    assert figures.declared_joins > FLEETS
+    assert figures.waiting_writes > FLEETS
+    assert figures.contested_declarations
+    assert figures.joins_after_restore
+    assert figures.lost_joins
+
+
 def test_large_campaign_must_combine_every_pair_of_fault_kinds() -> None:
     summary = Summary(seeds=SEEDS_FOR_ALL_PAIRS)
     for absent in ("pruning", "restore"):
@@ -53,8 +75,10 @@ def test_large_campaign_must_combine_every_pair_of_fault_kinds() -> None:
     assert summary.format_pairs().splitlines()[2].split() == ["clock", "2", "2"]
 
 
-@pytest.mark.parametrize("seed", [242924, 313450, 315992])
-def test_invariants_hold_for_regression_fleets(seed: int) -> None:
+@pytest.mark.parametrize("seed", [242924, 313450, 315992, 980125])
+def test_invariants_hold_for_regression_fleets(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    # These seeds reproduce their histories only without declared domains.
+    monkeypatch.setattr(DECLARED_SHARE, 0.0)
     simulate(seed)
 
 
@@ -63,6 +87,10 @@ def test_invariants_hold_for_regression_disasters(seed: int, monkeypatch: pytest
     # These seeds reproduce their histories only with this limit.
     monkeypatch.setattr("tests.simulation.disasters.fleet.MAX_CHILD_EVENTS", 60)
     simulate_disaster(seed)
+
+
+def test_a_thief_cannot_hide_the_writes_of_a_replacement_with_an_unknown_key() -> None:
+    simulate_theft(976017)
 
 
 @pytest.mark.parametrize(

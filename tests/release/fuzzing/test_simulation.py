@@ -29,6 +29,15 @@ def check(summary: Summary, seeds: int) -> None:
     assert summary.figures.moves > seeds / 16
     assert summary.figures.rollouts > seeds / 8
     assert summary.figures.removed > seeds / 2
+    check_declared_domains(summary)
+
+
+def check_declared_domains(summary: Summary) -> None:
+    """Checks that domains were declared before their controllers joined, also around partitions and restores."""
+    assert summary.figures.declared_joins > summary.seeds / 8
+    assert summary.figures.joins_after_restore > summary.seeds / 50
+    assert summary.figures.lost_joins > summary.seeds / 50
+    assert summary.figures.contested_declarations > summary.seeds / 200
 
 
 @pytest.mark.timeout(900)
@@ -48,6 +57,7 @@ def test_no_restore_silently_restores_trust() -> None:
     assert summary.figures.reinstated > FLEETS / 2
     assert summary.figures.admissions > FLEETS / 8
     assert summary.figures.bundles > FLEETS
+    check_declared_domains(summary)
 
 
 @pytest.mark.timeout(900)
@@ -58,3 +68,4 @@ def test_every_theft_is_contained() -> None:
     assert not summary.missing_pairs
     assert summary.figures.attacks > 4 * FLEETS
     assert summary.figures.attacks_after_revocation > FLEETS
+    check_declared_domains(summary)

@@ -26,6 +26,7 @@ FIRST_SEEDS = {
     "detours-open": 10,
     "end-not-awaited": 10,
     "fence-off": 13,
+    "joins-outranked": 48,
     "late-zones-not-retired": 14,
     "later-wins": 20,
     "lost-writes-undone": 4,
@@ -96,6 +97,7 @@ def test_planted_bug_is_detected_by_its_invariant(name: str, monkeypatch: pytest
         monkeypatch.setitem(SHARES, kind, float(kind in ("partition", "transfer", *needed.split())))
     monkeypatch.setattr("tests.simulation.fleet.WITH_ROLLOUTS", 0.0)
     monkeypatch.setattr("tests.simulation.fleet.SIZES", (3, 4, 4, 5))
+    monkeypatch.setattr("tests.simulation.declared_domains.WITH_DECLARED_DOMAINS", float(invariant == "I45"))
     if name == "terms-unchecked":
         # Only a transfer that depends on a missing transfer has to wait.
         monkeypatch.setattr("tests.simulation.mix.MAX_TRANSFERS", 60)

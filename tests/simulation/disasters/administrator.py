@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from controller.fleet import recovery
-from federation.events.aspects import RETIREMENT, REVOCATION, STREAM_REVOKED
+from federation.events.aspects import KEY_GRANT, RETIREMENT, REVOCATION, STREAM_REVOKED
 from federation.events.codec import Write
 from federation.events.identifiers import Key, StreamId
 from federation.state.retirement import retirement_key
@@ -26,6 +26,8 @@ from tests.simulation import duties
 from tests.simulation.attention import confirm_membership, grant_key, require_rejoin_item
 from tests.simulation.disasters.fleet import DisasterFleet
 from tests.simulation.fleet import Controller, leader_of
+from tests.simulation.losses import iter_writes
+from tests.simulation.observed_state import has_joined
 from tests.support.fakes.memory_controller import continue_fork_search
 
 PRINCIPAL = "user:administrator"
@@ -67,7 +69,7 @@ class Withdrawal:
 
     def is_undone(self, state: FederationState) -> bool:
         """Returns whether a state trusts the controller that this decision has locked out."""
-        is_member = self.zone.domain in state.authority.records
+        is_member = has_joined(state, self.zone.domain)
         return is_member and self.key.aspect != REVOCATION and not self.is_effective(state)
 
 
@@ -87,6 +89,9 @@ class Administrator:
 
     def join(self, zone: Controller) -> None:
         """Lets a zone join the victim."""
+        if self._fleet.declared is not None and zone in self._fleet.declared.children:
+            self._fleet.declared.register(zone)
+            return
 
         def declare(proposal: Proposal) -> None:
             if proposal.state.authority.get_record(zone.domain) is None:
@@ -98,7 +103,11 @@ class Administrator:
 
     def rejoin(self, zone: Controller) -> None:
         """Lets a zone that could not be admitted join again. Raises `InvariantViolated`."""
-        require_rejoin_item(zone)
+        state = leader_of(self._fleet.victim).state
+        # No item invites a revoked controller to join. The attempt fails, and its error names the remedy.
+        is_revoked = state.validity.restrictions.revoked_incarnation(zone.name)
+        if not (is_revoked and state.authority.find_awaiting_domain(zone.domain)):
+            require_rejoin_item(zone)
         self.join(zone)
 
     def withdraw_trust(self) -> None:
@@ -110,7 +119,7 @@ class Administrator:
             fleet.disconnect(zone)
 
         def decide(proposal: Proposal) -> None:
-            if zone.domain in proposal.state.authority.records:
+            if has_joined(proposal.state, zone.domain):
                 draft(proposal, zone)
 
         self._submit(fleet.by_name[fleet.victim.first_master], decide)
@@ -126,7 +135,7 @@ class Administrator:
             if not recovery.is_recovering(state, proposal.identity):
                 return
             undone = {withdrawal.zone for withdrawal in self.withdrawals if withdrawal.is_undone(state)}
-            members = set(state.authority.records)
+            members = {domain for domain in state.authority.records if has_joined(state, domain)}
             for zone in self._fleet.zones:
                 if zone in undone | self._fleet.stolen and zone.domain in members:
                     self._retire(proposal, zone)
@@ -155,6 +164,8 @@ class Administrator:
             # A revoked or forgotten key proves nothing, so the product does not offer this admission.
             if victim.signers[1:] or parent.state.validity.restrictions.revoked_incarnation(victim.name):
                 return
+            if self._is_registered_upstream(zone):
+                return  # The victim can verify only its own events.
             raise
         if (lost := grants.lost_incarnation(parent.state, grant)) >= parent.identity.incarnation:
             parent.forgot(lost)
@@ -162,6 +173,15 @@ class Administrator:
         self._world.trace(f"{zone.name} is admitted")
         self._figures.admissions += 1
         self._submit(victim, partial(grants.admit, grant=grant))
+
+    def _is_registered_upstream(self, zone: Controller) -> bool:
+        """Returns whether the victim's parent has written a zone's first key grant, as `register-child` lets it."""
+        return any(
+            (stream.domain, write.aspect) == (zone.domain, KEY_GRANT)
+            and write.body().key_id == zone.signers[0].key_id
+            and write.origin.controller != self._fleet.victim.name
+            for stream, write in iter_writes(zone.log.commits)
+        )
 
     def _forget_witness(self, controller: Controller) -> None:
         for withdrawal in self.withdrawals:

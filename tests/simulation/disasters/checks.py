@@ -9,7 +9,8 @@ administrator, and has no link with a retired zone. A witness is a peer that was
 unless it has quarantined the decision because its author was revoked, or has since been restored or rebuilt.
 
 I32: recovery ends. A region needs no administrator if its parent is healthy. In the end, no controller is in recovery
-mode, every zone that was not stolen is a member, and no zone is a member that was retired since the restore.
+mode, every zone that was not stolen is a member, and no zone is a member that was retired since the restore. A
+revoked zone that cannot prove its lost join to a declared domain may be retired instead, as the error of its join asks.
 
 I33: no zone's log reveals a decision about a sibling.
 """
@@ -24,6 +25,7 @@ from federation.state.state import FederationState
 from tests.simulation.disasters.administrator import Administrator, Withdrawal, reason_for
 from tests.simulation.disasters.fleet import DisasterFleet
 from tests.simulation.fleet import Controller, leader_of
+from tests.simulation.observed_state import has_joined
 from tests.simulation.recovery import Leader
 from tests.simulation.world import InvariantViolated
 
@@ -92,7 +94,7 @@ class Checks:
             if is_linked and withdrawal.zone.domain in state.authority.retired:
                 raise InvariantViolated("I31", f"{withdrawal.zone.name} is retired, and still linked")
             # A revocation waits until its domain is admitted. Nothing of that domain is accepted meanwhile.
-            is_due = withdrawal.key.aspect == RETIREMENT or withdrawal.zone.domain in state.authority.records
+            is_due = withdrawal.key.aspect == RETIREMENT or has_joined(state, withdrawal.zone.domain)
             if withdrawal.is_effective(state):
                 if self._is_only_repeated(withdrawal, state):
                     continue
@@ -137,7 +139,7 @@ class Checks:
         # The bundles of a revoked zone are rejected, so it cannot return anything.
         child = fleet.victim if peer is fleet.root else peer
         is_mute = child.courier.error if child.courier else not child.is_linked
-        return peer not in fleet.offline and peer.domain in state.authority.records and not is_mute
+        return peer not in fleet.offline and has_joined(state, peer.domain) and not is_mute
 
     def _is_recovering(self, controller: Controller) -> bool:
         return self._fleet.leaders[leader_of(controller)].is_recovering
@@ -152,7 +154,9 @@ class Checks:
             if withdrawal.is_undone(state) and not withdrawal.predates_restore:
                 raise InvariantViolated("I32", f"{withdrawal.zone.name} is stolen, but a member")
         for zone in fleet.zones:
-            if zone not in fleet.stolen and zone.domain not in state.authority.records:
+            is_rejected = fleet.declared is not None and zone in fleet.declared.rejected
+            is_excluded = zone in fleet.stolen or (is_rejected and zone.domain in state.authority.retired)
+            if not is_excluded and not has_joined(state, zone.domain):
                 raise InvariantViolated("I32", f"{zone.name} is locked out")
             log = b"".join(zone.log.data)
             for sibling in fleet.zones:

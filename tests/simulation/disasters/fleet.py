@@ -7,6 +7,7 @@ from collections.abc import Callable
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from tests.simulation.fleet import TICK_MS, Controller, Fleet, leader_of
+from tests.simulation.observed_state import has_joined
 from tests.simulation.recovery import Leader
 from tests.simulation.replica import Replica
 from tests.simulation.run import REST_ROUNDS, STALLED_ROUNDS
@@ -45,13 +46,13 @@ class DisasterFleet(Fleet):
 
     def may_connect(self, child: Controller) -> bool:
         """A parent cannot authenticate a child that it does not know. The session itself rejects a retired one."""
-        return self._is_online(child) and self._parent_state(child).authority.get_record(child.domain) is not None
+        tree = self._parent_state(child).authority
+        return self._is_online(child) and (tree.has_controller(child.domain) or child.domain in tree.retired)
 
     def is_retired(self, domain: str) -> bool:
         """Also true for a stolen zone that the victim has forgotten."""
         is_stolen = self.controller_of_domain.get(domain) in self.stolen
-        members = leader_of(self.victim).state.authority.records
-        return (is_stolen and domain not in members) or super().is_retired(domain)
+        return (is_stolen and not has_joined(leader_of(self.victim).state, domain)) or super().is_retired(domain)
 
     def disconnect(self, peer: Controller) -> None:
         """Partitions a peer from the victim."""
@@ -87,8 +88,7 @@ class DisasterFleet(Fleet):
         return (self.root if child is self.victim else child) not in self.offline
 
     def _is_usable(self, child: Controller) -> bool:
-        members = self._parent_state(child).authority.records
-        return self._is_online(child) and child.domain in members
+        return self._is_online(child) and has_joined(self._parent_state(child), child.domain)
 
     def _parent(self, child: Controller) -> Controller:
         return self.controllers[self.parents[child.number]]

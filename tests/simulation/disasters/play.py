@@ -12,6 +12,7 @@ from federation.writes.stream_revocation import Position
 from tests.simulation import invariants
 from tests.simulation.attention import follow_attention_items
 from tests.simulation.backups import Backup
+from tests.simulation.declared_domains import PARTITIONED, choose_declared_domains
 from tests.simulation.disasters.administrator import Administrator, positions_of
 from tests.simulation.disasters.checks import Checks
 from tests.simulation.disasters.fleet import DisasterFleet
@@ -25,6 +26,9 @@ PERIOD_MS = 600
 
 #: Share of zones that join after the backup.
 LATE = 0.3
+
+#: The shares of zones whose domains are declared first that do so before the backup, and that join before the restore.
+DECLARED_BEFORE_BACKUP, JOINED_BEFORE_RESTORE = 0.7, 0.7
 
 #: Share of restores that the controller only learns of from a peer, like a disk rollback.
 ROLLED_BACK = 0.3
@@ -42,6 +46,7 @@ TWICE = 0.3
 def simulate_disaster(seed: int, *, verbose: bool = False) -> Statistics:
     """Simulates the disaster of one seed, and returns its statistics. Raises `InvariantViolated`."""
     fleet = DisasterFleet(World(seed, verbose=verbose))
+    choose_declared_domains(fleet, fleet.zones)
     gc.disable()
     try:
         _Scenario(fleet).run()
@@ -59,15 +64,17 @@ class _Scenario:
         self._mix = Mix(fleet, draw_kinds(fleet.world))
         self._clients = self._mix.clients
         self._administrator = Administrator(fleet)
+        self._declared_zones = fleet.declared.children if fleet.declared else []
         self._checks = Checks(fleet, self._administrator)
         fleet.observe = self._checks.check_trust
 
     def run(self) -> None:
         fleet, world = self._fleet, self._world
         for zone in fleet.zones:
-            zone.joins_at_start = not world.happens(LATE)
+            zone.joins_at_start &= not world.happens(LATE)
         fleet.start()
         self._settle()
+        self._declare([zone for zone in self._declared_zones if world.happens(DECLARED_BEFORE_BACKUP)])
         self._work()
         self._settle()
         night = self._back_up()
@@ -101,6 +108,9 @@ class _Scenario:
         follow_attention_items(fleet, settle)
         # A zone that joins again can return the victim's lost revocation, which voids the joins so far.
         for zone in fleet.zones * 2:
+            if self._is_unknown(zone) and fleet.declared is not None and zone in self._declared_zones:
+                self._run(partial(fleet.declared.declare, zone))
+                follow_attention_items(fleet, settle)
             if self._is_unknown(zone):
                 administrator.rejoin(zone)
                 follow_attention_items(fleet, settle)
@@ -129,13 +139,35 @@ class _Scenario:
     def _change_membership(self) -> None:
         """Zones join and lose trust. Peers miss some of this, and the last changes may reach nobody."""
         fleet, world, administrator = self._fleet, self._world, self._administrator
-        self._work(*(partial(administrator.join, z) for z in fleet.zones if self._is_unknown(z)))
+        self._work(*self._prepare_joins())
         for _ in range(world.between(1, 3)):
             if world.happens(0.3):
                 fleet.disconnect(world.rng.choice(fleet.peers))
             self._work(administrator.withdraw_trust)
             if world.happens(0.8):
                 self._settle()
+
+    def _declare(self, zones: list[Controller]) -> None:
+        """Declares domains that await their controllers, and writes their resources."""
+        if zones and (declared := self._fleet.declared):
+            self._work(*(partial(declared.declare, zone) for zone in zones))
+            steps = (declared.write_resources, declared.write_resources, declared.write_resources, declared.edit)
+            self._work(*(partial(step, zone) for zone in zones for step in steps))
+
+    def _prepare_joins(self) -> list[Callable[[], None]]:
+        """Declares the missing domains that are declared first, and returns the joins that precede the restore."""
+        world, declared = self._world, self._fleet.declared
+        joins: list[Callable[[], None]] = []
+        for zone in list(filter(self._is_unknown, self._fleet.zones)):
+            if declared is None or zone not in declared.children:
+                joins.append(partial(self._administrator.join, zone))
+            elif declared.can_partition(zone) and world.happens(PARTITIONED):
+                joins.append(partial(declared.join_during_partition, zone))
+            else:
+                self._declare([zone])
+                if world.happens(JOINED_BEFORE_RESTORE):
+                    joins.append(partial(declared.join, zone))
+        return joins
 
     def _restore(self, backups: dict[Controller, Backup]) -> None:
         fleet = self._fleet
@@ -158,9 +190,9 @@ class _Scenario:
         self._run(partial(administrator.confirm, positions))
 
     def _is_unknown(self, zone: Controller) -> bool:
-        """Returns whether a zone should be a member, but the victim has no record of it."""
+        """Returns whether a zone should be a member, but the victim has no record of its join."""
         tree = leader_of(self._fleet.victim).state.authority
-        return zone not in self._fleet.stolen and tree.get_record(zone.domain) is None
+        return zone not in self._fleet.stolen and not tree.has_controller(zone.domain)
 
     def _work(self, *steps: Callable[[], None]) -> None:
         """Runs one period in which `steps` happen among client writes and faults."""

@@ -69,6 +69,8 @@ class Thief:
         peer, figures = target.leader, self._fleet.history.figures
         if peer is None or peer.paused or self._host.leader is None:
             return
+        if self._fleet.declared is not None and not self._fleet.declared.may_connect(target):
+            return  # The controller is not installed yet.
         figures.attacks += 1
         figures.attacks_after_revocation += peer.state.theft.knows_of_revocation
         deliver = self._host.connect if self._world.happens(0.6) else self._host.send_bundle

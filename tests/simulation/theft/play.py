@@ -29,11 +29,13 @@ from souverix.v1 import policy_pb2
 from tests.simulation import invariants
 from tests.simulation.attention import PRINCIPAL, follow_attention_items
 from tests.simulation.backups import Backup
+from tests.simulation.declared_domains import choose_declared_domains
 from tests.simulation.fleet import TICK_MS, Controller, Fleet, leader_of
 from tests.simulation.history import Statistics
 from tests.simulation.keys import ROOT, signer_of
 from tests.simulation.mix import FAULTY_MS, Mix, draw_kinds
 from tests.simulation.network import DOWN, UP
+from tests.simulation.observed_state import has_joined
 from tests.simulation.replica import Decide, Replica
 from tests.simulation.run import quiesce
 from tests.simulation.simulated_log import SimulatedLog
@@ -57,6 +59,9 @@ THEFTS = (
 #: The fault kinds that other scenarios cover. Here, only the thief forges events, and only its victim is revoked.
 EXCLUDED_KINDS = {"revocation", "void-since", "forgery", "collision", "retirement", "move", "restore", "rollback"}
 
+#: The period in which declared domains get their controllers, if the theft needs those controllers.
+EARLY_JOINS_MS = 1_000
+
 #: How often the operator tries a command, at intervals of `RETRY_MS`.
 MAX_TRIES, RETRY_MS = 200, 100
 
@@ -66,6 +71,7 @@ def simulate_theft(seed: int, *, verbose: bool = False) -> Statistics:
     world = World(seed, verbose=verbose)
     parents, victim = world.rng.choice(THEFTS)
     fleet = Fleet(world, parents)
+    choose_declared_domains(fleet, fleet.controllers[1:])
     gc.disable()
     try:
         _Scenario(fleet, fleet.controllers[victim]).run()
@@ -87,10 +93,16 @@ class _Scenario:
         siblings = [c for c in fleet.controllers if c.parent == victim.parent and c is not victim]
         self._node_home = siblings[0].domain if siblings else victim.parent_domain
         self._new_key = signer_of(f"the replacement of {victim.name}")
+        needed = [*self._list_path(victim), *siblings[:1]]
+        #: The controllers whose domains are declared first, and that join during the faults.
+        self._late = [child for child in (fleet.declared.children if fleet.declared else ()) if child not in needed]
 
     def run(self) -> None:
         fleet, world, victim = self._fleet, self._world, self._victim
         fleet.start()
+        if fleet.declared is not None:
+            for child in (child for child in fleet.declared.children if child not in self._late):
+                fleet.declared.plan(child, 300, EARLY_JOINS_MS, self._mix.kinds)
         self._wait_until("the join", self._has_joined)
         if victim is not fleet.root:
             self._command(self._create_node, lambda state: MOVED_NODE in state.domains_of_subject)
@@ -136,14 +148,18 @@ class _Scenario:
 
     def _has_joined(self) -> bool:
         return all(
-            at.leader and controller.domain in at.leader.state.authority.records
+            at.leader and has_joined(at.leader.state, controller.domain)
             for controller in self._fleet.controllers
+            if set(self._late).isdisjoint(self._list_path(controller))
             for at in self._list_path(controller)
         )
 
     def _plan_faults(self) -> None:
         world, mix = self._world, self._mix
         mix.plan(0, FAULTY_MS - 100)
+        if self._fleet.declared is not None:
+            for child in self._late:
+                self._fleet.declared.plan(child, 0, FAULTY_MS // 2, mix.kinds)
         for step in (mix.clients.ask, mix.clients.report, self._publish, self._edit_policy) * 4:
             world.after(world.between(0, FAULTY_MS - 300), step)
         world.after(FAULTY_MS, mix.faults.heal)
