@@ -11,6 +11,7 @@ from federation.rules.restrictions import KnownInvalidations
 from federation.rules.streams import ReceivedBatch
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
+from federation.writes.transfers import authority_key
 from souverix.internal.v1 import event_pb2
 from tests.simulation.history import SHARED_IDS, History
 from tests.simulation.theft.record import TheftObserver
@@ -130,11 +131,22 @@ class ObservedState(FederationState):
         # A transfer that was lost or voided cannot reserve its term.
         self._history.reissued_terms.add(stream.domain)
         upstream = {stream.origin.controller, *self.authority.controllers_on_path(record.parent)}
-        if upstream.isdisjoint(self._history.forgetful):
+        if upstream.isdisjoint(self._history.forgetful) and not self._has_rival_declarations(record.parent):
             raise InvariantViolated(
                 "I5",
                 f"{stream.domain} has two masters since {tuple(record.since)}: {known} and {record.master_of_record}",
             )
+
+    def _has_rival_declarations(self, domain: str) -> bool:
+        """Returns whether a waiting domain on this path was declared on both sides of a partition.
+
+        Each declaration names its writer as the master-of-record in the first term, so both can create subdomains.
+        """
+        for ancestor in self.authority.get_path(domain) or ():
+            declarations = (write for write in self._history.by_key.get(authority_key(ancestor), ()) if not write.term)
+            if len({write.origin.controller for write in declarations if write.body().awaits_controller}) > 1:
+                return True
+        return False
 
     def _check_grounds(self, stream: StreamId, write: Write, writer: str) -> None:
         # An upstream controller can also vouch for events, by their chain hash.
