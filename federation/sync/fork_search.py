@@ -251,8 +251,9 @@ def resolves_forks(state: FederationState, stream: StreamId, peer: str, *, peer_
 def get_revoked_end(state: FederationState, stream: StreamId) -> StreamLimit | None:
     """Returns the position at which a stream was revoked, or None. Its chain hash alone decides between forks."""
     validity, tree = state.validity, state.authority
-    if stream in validity.discovered.contradicted and tree.get_path(stream.domain) is None:
-        # The wrong fork also contains the domain's declaration, so only the writer's position in the tree is known.
+    is_undeclared = stream in state.blocked and state.streams[stream].waiting_reason == "DOMAIN_UNKNOWN"
+    if (is_undeclared or stream in validity.discovered.contradicted) and tree.get_path(stream.domain) is None:
+        # The wrong fork has taken the place of the domain's declaration, so only the writer's position is known.
         writer_domain = state.keys.find_domain(stream.origin.controller) or ""
         return validity.restrictions.revoked_end(
             stream, lambda _, revoked_domain: tree.is_within(writer_domain, revoked_domain)

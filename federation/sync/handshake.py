@@ -5,7 +5,7 @@ from __future__ import annotations
 from federation.state.retirement import retirement_message
 from federation.state.state import FederationState
 from federation.sync.effects import Close
-from federation.sync.settings import SyncSessionSettings
+from federation.sync.settings import PeerRole, SyncSessionSettings
 from souverix.internal.v1 import sync_pb2
 
 #: Supported protocol versions, in order of preference. A version stays for three releases after its successor appears.
@@ -47,7 +47,7 @@ def check_hello(hello: sync_pb2.Hello, settings: SyncSessionSettings, state: Fed
     """Validates a peer's hello. Returns the effect that rejects the session, or None to accept it."""
     if not set(hello.versions) & set(VERSIONS):
         return Close(sync_pb2.GOODBYE_REASON_VERSION, f"no common protocol version; supported: {VERSIONS}")
-    if (rejection := close_if_retired(state, hello.domain)) is not None:
+    if settings.peer_role is PeerRole.CHILD and (rejection := close_if_retired(state, hello.domain)) is not None:
         return rejection
     expected_domain = settings.peers.get(hello.controller)
     if expected_domain is None or (expected_domain and expected_domain != hello.domain):

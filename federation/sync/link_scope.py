@@ -66,8 +66,12 @@ class LinkScope:
 
     @property
     def is_retired(self) -> bool:
-        """Whether the child's domain is retired."""
-        return self.child_domain in self.table.retired
+        """Whether the peer is a child whose domain is retired.
+
+        Only the parent enforces this. A child that lacks its join can have applied a thief's retirement of its own
+        domain, and must still receive the revocation that voids it.
+        """
+        return self.peer_role is PeerRole.CHILD and self.child_domain in self.table.retired
 
     def get_upstream_writers(self) -> set[str]:
         """Returns this controller and its known ancestors, whose batches can have to wait for their signing keys."""

@@ -183,7 +183,7 @@ class SyncSession:
 
     def on_commit(self, now_ms: int, *, tree_changed: bool = False, is_routine: bool = False) -> list[Effect]:
         """Handles new local commits. With `is_routine`, sending may be delayed until the next tick."""
-        if tree_changed and (rejection := close_if_retired(self._state, self.peer_domain)):
+        if tree_changed and self.scope.is_retired and (rejection := close_if_retired(self._state, self.peer_domain)):
             return self.close(rejection.reason, rejection.message)
         if self.phase is not SyncPhase.SYNCING:
             return []

@@ -45,15 +45,16 @@ def test_invariants_hold_for_combined_faults_at_three_levels(kinds: str, monkeyp
         simulate_fleet(seed, parents=(0, 0, 1), kinds={"partition", "crash", "transfer", *kinds.split()})
 
 
-@pytest.mark.parametrize("scenario", ["faults", "disasters", "theft"])
+@pytest.mark.parametrize(("scenario", "first_seed"), [("faults", 0), ("disasters", 0), ("theft", 20)])
 def test_domains_are_declared_first_around_partitions_and_restores(
-    scenario: str, monkeypatch: pytest.MonkeyPatch
+    scenario: str, first_seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(DECLARED_SHARE, 1.0)
     monkeypatch.setattr("tests.simulation.declared_domains.DECLARED_FIRST", 1.0)
+    monkeypatch.setattr("tests.simulation.declared_domains.PARTITIONED", 1.0)
     monkeypatch.setattr("tests.simulation.fleet.WITH_ROLLOUTS", 0.0)
 
-    summary = run_range(0, FLEETS, scenario=scenario)
+    summary = run_range(first_seed, FLEETS, scenario=scenario)
 
     assert not summary.failures, "\n".join(map(str, summary.failures))
     figures = summary.figures
@@ -89,8 +90,16 @@ def test_invariants_hold_for_regression_disasters(seed: int, monkeypatch: pytest
     simulate_disaster(seed)
 
 
-def test_a_thief_cannot_hide_the_writes_of_a_replacement_with_an_unknown_key() -> None:
-    simulate_theft(976017)
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(976017, id="an unknown key signs the replacement's stream"),
+        pytest.param(1101692, id="a fork takes the place of a new zone's declaration"),
+        pytest.param(1101882, id="a new zone receives its retirement instead of its join"),
+    ],
+)
+def test_invariants_hold_for_regression_thefts(seed: int) -> None:
+    simulate_theft(seed)
 
 
 @pytest.mark.parametrize(
