@@ -98,7 +98,9 @@ class Grant:
 def read_grant(state: FederationState, domain: str, parent: str) -> LogQuery[sync_pb2.SignedGrant]:
     """Reads this controller's proof of membership: the events in which `parent` declared its domain, key and CA.
 
-    The result is truncated to the grant size limits, and is empty until the controller has received its join.
+    The result is truncated to the grant size limits, and is empty until the controller has received its join. If
+    `parent` has written none of these events, the result has those of the upstream controller that registered this one.
+    `parent` cannot admit them, but it then reports the lost child, which an air gap would otherwise hide.
     """
     if state.authority.get_record(domain) is not None and not state.authority.has_controller(domain):
         return sync_pb2.SignedGrant()
@@ -108,11 +110,19 @@ def read_grant(state: FederationState, domain: str, parent: str) -> LogQuery[syn
         *state.siblings(Key(domain, subject, STREAM_REVOKED)),
         *state.siblings(Key(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY)),
     )
+    streams = [
+        stream
+        for stream in sorted(state.stream_directory.list_streams([domain]))
+        if stream.lane is Lane.CONTROL and state.received(stream)
+    ]
+    issuers = {parent}
+    if all(stream.origin.controller != parent for stream in streams):
+        issuers = {write.origin.controller for write in current_writes if write.aspect == KEY_GRANT}
     # The first event of every stream is included, because one of them may declare the domain.
     sequences = {
         stream: sorted({1, *(write.sequence for write in current_writes if write.origin == stream.origin)})
-        for stream in sorted(state.stream_directory.list_streams([domain]))
-        if (stream.origin.controller, stream.lane) == (parent, Lane.CONTROL) and state.received(stream)
+        for stream in streams
+        if stream.origin.controller in issuers
     }
     return (yield from _read_prefixes(state, sequences)) or (yield from _read_excerpts(state, sequences))
 
@@ -184,6 +194,8 @@ def verify_grant(state: FederationState, own_domain: str, signed_grant: sync_pb2
         raise GrantRejected(
             f"the membership grant exceeds {MAX_GRANT_BATCHES} event batches or {MAX_GRANT_BYTES} bytes"
         )
+    if any(batch.stream.controller != state.controller for batch in signed_grant.batches):
+        raise _not_a_child_error(state, own_domain)
     try:
         writes = list(_verify_and_decode_batches(state, own_domain, signed_grant))
     except InvalidWrite as error:
@@ -195,11 +207,7 @@ def verify_grant(state: FederationState, own_domain: str, signed_grant: sync_pb2
     # The excerpts of a replaced child need not go back to its join.
     record = records[-1] if records else keys and state.authority.get_record(keys[-1].body().domain)
     if not (keys and record and (record.parent, record.controller) == (own_domain, keys[-1].body().controller)):
-        raise GrantRejected(
-            f"the membership grant does not declare a child of {own_domain}. If an upstream controller has registered "
-            f"the child, and {state.controller} still lacks it after recovery mode has ended, the child must join with "
-            "a new token"
-        )
+        raise _not_a_child_error(state, own_domain)
     revocations = (write.body() for write in writes if write.aspect == STREAM_REVOKED)
     revoked_incarnation = max(
         (revocation.incarnation for revocation in revocations if not revocation.positions_only), default=""
@@ -218,6 +226,14 @@ def verify_grant(state: FederationState, own_domain: str, signed_grant: sync_pb2
         decisions=[MembershipDecision(*item) for item in newest_writes.items()],
         creates_domain=first.aspect == AUTHORITY and not first.term and bool(first.body().controller),
         revoked_incarnation=revoked_incarnation,
+    )
+
+
+def _not_a_child_error(state: FederationState, own_domain: str) -> GrantRejected:
+    return GrantRejected(
+        f"the membership grant does not declare a child of {own_domain}. If an upstream controller has registered "
+        f"the child, and {state.controller} still lacks it after recovery mode has ended, the child must join with "
+        "a new token"
     )
 
 
@@ -308,7 +324,6 @@ def _verify_and_decode_batches(state: FederationState, own_domain: str, grant: s
         last_sequence = batch.signature.sequence
         if (
             (stream.domain, stream.lane) != (batches[0].stream.domain, Lane.CONTROL)
-            or stream.origin.controller != state.controller
             or not is_in_order
             or not state.keys.is_signature_valid(stream, batch.signature)
             or chain_hash != batch.signature.chain_hash

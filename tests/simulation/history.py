@@ -147,6 +147,8 @@ class History:
     #: The number of commits that have truncated streams, and the writes whose writer had made such a commit before.
     repairs: int = 0
     since_repair: set[WriteId] = field(default_factory=set)
+    #: The authority records that a readmission has written again, under new sequence numbers.
+    reinstated: set[WriteId] = field(default_factory=set)
     tenures: dict[Execution, Tenure] = field(default_factory=dict)
     #: The processes that forwarded each request, followed by the one that executed it.
     ways: dict[Execution, tuple[str, ...]] = field(default_factory=dict)
@@ -189,6 +191,8 @@ class History:
                 is_repeated = (name, get_execution(write)) in self.originals
                 if not (is_repeated and built.commit.repair.HasField("reappended")):
                     self.replaced[name].update(identify(stream.domain, other_write) for other_write in replaced)
+                    if is_repeated and write.aspect == "authority":
+                        self.reinstated.add(name)
                 if write.aspect == "existence" and write.body().exists:
                     self._note_deletion_conflict(name, write, values)
                 if not is_repeated:

@@ -89,7 +89,10 @@ def _list_writes_to(key: Key, commits: Iterable[event_pb2.Commit]) -> list[Write
 
 
 def _check_needless_conflicts(fleet: Fleet) -> None:
-    """A value that was replaced after a repair does not return as a conflict, unless another repair renumbers it."""
+    """A value that was replaced after a repair does not return as a conflict, unless it is renumbered again.
+
+    Another repair does that. So does a readmission, whose copy the lost replacing write cannot have seen.
+    """
     history = fleet.history
     executions = Counter(name for name, _ in history.originals)
     for key, values in leader_of(fleet.root).state.table.items():
@@ -100,7 +103,7 @@ def _check_needless_conflicts(fleet: Fleet) -> None:
         current = {name for name in names if executions[name] == 1}
         for name in current & history.since_repair:
             # A repeated half of a move has the identity of the record that it replaces.
-            if returned := current & history.replaced[name] - {name}:
+            if returned := current & history.replaced[name] - {name} - history.reinstated:
                 raise InvariantViolated("I16", f"{name} conflicts with {returned}, which it had replaced")
 
 

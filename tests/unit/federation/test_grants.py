@@ -95,7 +95,7 @@ def test_the_events_of_an_unsigned_grant_are_not_decoded(root: MemoryController,
 def test_a_grant_from_another_controller_is_rejected(root: MemoryController) -> None:
     sibling = child_controller(root, "sibling-control", "sibling")
     grandchild = child_controller(sibling, "zone-control", "zone")
-    with pytest.raises(GrantRejected, match="not signed"):
+    with pytest.raises(GrantRejected, match="does not declare a child"):
         verify_grant(root.state, ROOT, grant_of(grandchild, sibling))
 
 
@@ -318,3 +318,18 @@ def test_admitting_a_child_does_not_supersede_an_edit_that_its_join_had_not_seen
 
     assert root.state.authority.has_controller("zone")
     assert edit.dot in [write.dot for write in root.state.siblings(key)]
+
+
+def test_a_child_that_was_registered_upstream_presents_a_grant_that_tells_it_to_join_again(
+    root: MemoryController,
+) -> None:
+    region = child_controller(root, "region-control", "region")
+    child = MemoryController("zone-control", "zone", root.root_signer)
+    root.declare("zone", "region", child)
+    child.receive_from(root)
+
+    signed_grant = grant_of(child, region)
+
+    assert signed_grant.batches, "an empty grant raises no attention item across an air gap"
+    with pytest.raises(GrantRejected, match=r"upstream controller has registered the child.*join with a new token"):
+        verify_grant(region.state, "region", signed_grant)
