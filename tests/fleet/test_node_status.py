@@ -17,6 +17,7 @@ from tests.fleet.console import console_page
 from tests.fleet.exporter import ExporterHost
 from tests.fleet.fleet import RECONNECT_TIME_S, Fleet
 from tests.fleet.runtime import Hardware
+from tests.fleet.sites import Sites
 from tests.support.fakes.memory_kafka import MemoryKafka
 from tests.unit.controller.telemetry.recorded import RecordingTelemetry
 
@@ -266,3 +267,16 @@ def test_last_known_drift_is_not_presented_as_a_past_state(fleet: Fleet) -> None
     for path in ("/nodes/n1", "/domains/global/nodes"):
         text = re.sub(r"<[^>]*>", "", console_page(fleet, path).text)
         assert "in spec (report 2m old)" in text
+
+
+def test_a_component_that_the_agent_ignores_is_explained(sites: Sites) -> None:
+    node = sites.add_node("n1").host
+    sites.ctl("create policy global/base --config till:port=1 --yes")
+    sites.wait(10)
+    assert re.search("drift: +UNKNOWN +the agent does not manage till: declare", sites.ctl("describe node n1").out)
+
+    node.stop()
+    node.configure({"component_type": "till"})
+    node.start()
+    sites.wait(30)
+    assert re.search("drift: +IN_SPEC\n", sites.ctl("describe node n1").out)

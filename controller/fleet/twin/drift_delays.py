@@ -15,16 +15,19 @@ from controller.fleet.configuration_drift import FieldDifference
 from controller.fleet.desired.change_rules import check_change_allowed, check_levels
 from controller.fleet.revisions.history import Revision
 from controller.fleet.rollouts.gates import get_revision_restrictions, why_release_changed
+from controller.fleet.state_view import summarize_names
 from controller.fleet.twin.compliance import find_drift_sources
 from controller.fleet.twin.component_drift import DriftObject
 from controller.fleet.twin.drift import MAX_DETAILS, NodeDrift
 from souverix.v1 import drift_pb2
 from souverix.v1.drift_pb2 import DriftDelay
 
+_MAX_NAMED_COMPONENTS = 5
+
 
 def explain_delays(drift: NodeDrift) -> list[DriftDelay]:
     """Returns the reasons why desired changes have not been rolled out to a node yet."""
-    delays = [*_iter_assignment_delays(drift), *_iter_approval_delays(drift.node)]
+    delays = [*_iter_assignment_delays(drift), *_iter_unmanaged_delays(drift), *_iter_approval_delays(drift.node)]
     for delay in delays:
         del delay.fields[MAX_DETAILS:]
     return delays
@@ -65,6 +68,25 @@ def _iter_assignment_delays(drift: NodeDrift) -> Iterator[DriftDelay]:
             delay = _build_delay(reason, policy, revision, text)
             delay.fields.extend(name for name, policies in causes.items() if policy in policies)
             yield delay
+
+
+def _iter_unmanaged_delays(drift: NodeDrift) -> Iterator[DriftDelay]:
+    """Yields one delay for all desired components that the agent cannot apply, because it has no updater for them."""
+    node, unknown_fields = drift.node, set(drift.unknown)
+    fields = [
+        field
+        for field in node.desired.contributions
+        if str(field) in unknown_fields
+        and node.find_missing_component(node.desired, [field.component])
+        # A removed application is missing too, but node.toml does not declare applications.
+        and not node.report.get_component_state(field.component).updater
+    ]
+    if names := sorted({field.component for field in fields}):
+        message = (
+            f"the agent does not manage {summarize_names(names, _MAX_NAMED_COMPONENTS)}: declare an updater in "
+            "node.toml and restart the agent, or stop declaring the component for this node"
+        )
+        yield DriftDelay(reason=drift_pb2.DELAY_REASON_BLOCKED, message=message, fields=sorted(map(str, fields)))
 
 
 def _explain_undelivered(node: AssignedNode, fields: list[str], now_ms: int) -> DriftDelay:

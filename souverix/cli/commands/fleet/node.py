@@ -270,7 +270,7 @@ def _show_summary(session: Session, node: node_pb2.Node) -> None:
         "health": [format_health(node), node.actual_state.runtime.health_reason],
         "version": [_format_comparisons(_compare_versions(node)), last_known],
         "configuration": [_format_comparisons(_compare_configurations(node)), last_known],
-        "drift": [format_drift(node)],
+        "drift": [format_drift(node), _explain_unknown_drift(node.drift)],
         "hold": [_join_for_summary(holds)] if holds else [],
         "desired by": [_format_sources(node)],
         "master-of-record": [node.authority.master_of_record],
@@ -285,6 +285,13 @@ def _show_summary(session: Session, node: node_pb2.Node) -> None:
 
 def _explain_phase(lifecycle: lifecycle_pb2.LifecycleState) -> str:
     return "" if lifecycle.phase == lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE else lifecycle.reason
+
+
+def _explain_unknown_drift(drift: drift_pb2.Drift) -> str:
+    if drift.state != drift_pb2.DRIFT_STATE_UNKNOWN:
+        return ""
+    unknown_fields = set(drift.unknown_fields)
+    return "; ".join(delay.message for delay in drift.delays if unknown_fields.intersection(delay.fields))
 
 
 def _format_sources(node: node_pb2.Node) -> str:

@@ -6,7 +6,7 @@ import pytest
 
 from controller.fleet.state_view import timestamp
 from controller.fleet.twin.drift_delays import explain_delays
-from federation.events.aspects import DOMAIN_SPEC, NODE_ASSIGNMENT
+from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, NODE_ASSIGNMENT
 from souverix.formatting import enum_field_name
 from souverix.v1 import drift_pb2
 from tests.support.builders.components import running_app
@@ -23,6 +23,7 @@ from tests.unit.controller.fleet.twin.drift_steps import (
 )
 
 VERSION, PORT = "components.app.target_version", "components.app.configuration.port"
+CONFIGURATION = "components.app.configuration"
 
 
 @pytest.fixture
@@ -97,3 +98,17 @@ def test_a_waiting_node_is_compliant_until_the_rollout_is_aborted(tree: MemoryCo
     assert enum_field_name(drift_message(tree).compliance, "state") == "COMPLIANT"
     stop_rollout(tree, abort=True)
     assert enum_field_name(drift_message(tree).compliance, "state") == "VIOLATING"
+
+
+@pytest.mark.parametrize(
+    ("version", "stores_documents", "fields"),
+    [("", False, [CONFIGURATION]), ("1.0", False, [CONFIGURATION, VERSION]), ("1.0", True, [VERSION]), ("", True, [])],
+)
+def test_a_component_without_an_updater_is_explained(version: str, stores_documents: bool, fields: list[str]) -> None:
+    tree = tree_with_node()
+    put_policy(tree, ROOT, config={"port": 1}, target_version=version)
+    assert not delays(tree)  # The node has not reported which components it has.
+
+    report = ACTUAL_STATE.message(components=[{"name": "other", "version": "1.0"}], stores_documents=stores_documents)
+    write_record(tree, ACTUAL_STATE, report)
+    assert delays(tree) == ([("BLOCKED", fields)] if fields else [])
