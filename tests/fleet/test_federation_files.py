@@ -215,3 +215,14 @@ def test_a_waiting_domain_is_shown_with_its_next_step(fleet: Fleet) -> None:
     page = console_page(fleet, "/domains/global/domains").text
     assert "delete-domain?name=domains%2Frack" in page
     assert "delete-domain?name=domains%2Fzone" not in page
+
+
+def test_a_policy_in_a_new_domain_leaves_no_plan_unknown(fleet: Fleet) -> None:
+    file, spec = fleet.directory / "fleet.yaml", {"components": {"app": {"configuration": {"port": 1}}}}
+    policies = [{"policy": {"name": name, "spec": spec}} for name in ("area/base", "global/base")]
+    file.write_text(yaml.safe_dump_all([{"domain": {"name": "area", "spec": {"parent": "global"}}}, *policies]))
+
+    output = fleet.root.ctl("apply --yes -f", file).out
+
+    assert output.count("plan: changes no nodes yet, because the domain is new") == 1
+    assert "unknown" not in output

@@ -16,6 +16,7 @@ import click
 
 from souverix.cli import options
 from souverix.cli.commands.declarations import KINDS, Declaration, read_declarations, serialize_resource
+from souverix.cli.commands.federation.domains import DOMAINS
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.commands.fleet.policies import POLICIES
 from souverix.cli.commands.fleet.policy_plan import format_plan
@@ -29,7 +30,7 @@ from souverix.cli.output.output import as_document, styled
 from souverix.cli.placement_warnings import warn_about_child_controllers
 from souverix.cli.results import scoped_id, warn_about_writes
 from souverix.cli.session import Session, Verb
-from souverix.client import audit_reason
+from souverix.client import StatusCode, audit_reason
 from souverix.client.errors import ETAG_MISMATCH, MANUAL_CHANGE, ApiError, ClientError
 from souverix.client.rollouts import describe_not_updated, is_rollout_stopped
 from souverix.formatting import enum_field_name, format_count
@@ -315,10 +316,16 @@ def _preview_change(
     if blockers := find_prune_blockers(session, change, changes):
         fields["waitingFor"] = blockers
         lines.append(_format_deferred_prune(blockers))
-    earlier_changes = changes[: changes.index(change)]
+    new_domains = tuple(
+        f"{other.name}/" for other in changes if other.kind is DOMAINS and other.before is None and not other.blocker
+    )
+    # The controller rejects resources of domains that do not exist yet, and they affect no existing node.
+    earlier_changes = [other for other in changes[: changes.index(change)] if not other.name.startswith(new_domains)]
     try:
         preview = preview_policy_change(session, change, earlier_changes, blockers, thorough=thorough)
-    except ApiError as error:  # For example, the domain does not exist yet.
+    except ApiError as error:
+        if error.code is StatusCode.NOT_FOUND and change.name.startswith(new_domains):
+            return fields, [*lines, "plan: changes no nodes yet, because the domain is new"]
         fields["previewError"] = error.message
         return fields, [*lines, f"plan: unknown ({error.message})"]
     fields["preview"] = as_document(preview)
