@@ -423,7 +423,8 @@ def test_a_hold_is_explained_with_the_safe_remedy_first(sites: Sites) -> None:
     sites.wait(60)
 
     [item] = site.attention("NODES_HELD")
-    assert item.next_step == "souverixctl bundle import FILE"
+    assert item.next_step == "souverixctl bundle export --to zone --full --out DIR"
+    assert "at its parent and import it at the site" in item.cause
     assert item.cause.index("--full") < item.cause.index("--lift-hold")
 
     heading, row = site.ctl("get overview zone").out.splitlines()[-2:]

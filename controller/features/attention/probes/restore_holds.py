@@ -64,9 +64,7 @@ def _suggest_remedy(context: ProbeContext, domain: str, example_node: str) -> tu
     """Returns the safe way to end the holds of the controller of `domain`, and the command to start with."""
     tree = context.replica.state.authority
     if has_manual_link(tree, domain):
-        remedy = "let it catch up from a bundle that its parent has exported with --full, or declare what the nodes run"
-        if domain == context.domain:
-            return remedy, "souverixctl bundle import FILE"
+        remedy = "export a bundle with --full at its parent and import it at the site, or declare what the nodes run"
         return remedy, f"souverixctl bundle export --to {domain} --full --out DIR"
     if any(record.controller and other != domain for other, record in tree.records.items()):
         return "let it catch up with its peers, or declare what the nodes run", "souverixctl federation status"
