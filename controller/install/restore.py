@@ -241,6 +241,12 @@ def _print_restore_result(restore_result: RestoreResult, config: ControllerConfi
             "restore proof, as does the confirmation. Once the controller is running, print it with:\n  "
             "souverix-controller restore --print-proof --config FILE"
         )
+        if config.parent:
+            click.echo(
+                "nodes that were changed after the backup are held, and get no updates to the changed components until "
+                "the controller has caught up with its parent. Across an air gap, run this command at the parent, and "
+                f"import the bundle here:\n  souverixctl bundle export --to {config.controller.domain} --full --out DIR"
+            )
     if config.log.member_address and not restore_result.later_commits:
         click.echo(
             "this replica is the first member of a new etcd cluster. Add the other replicas with "

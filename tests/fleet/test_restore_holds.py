@@ -419,10 +419,12 @@ def test_a_hold_is_explained_with_the_safe_remedy_first(sites: Sites) -> None:
     site, daemons = add_site(sites, "n1")
     backup = site.back_up()
     roll_out(sites, daemons, "2.0", site)
-    site.restore(backup)
+    advice = site.restore(backup).out
     sites.wait(60)
 
     [item] = site.attention("NODES_HELD")
+    assert "are held" in advice
+    assert item.next_step in advice
     assert item.next_step == "souverixctl bundle export --to zone --full --out DIR"
     assert "at its parent and import it at the site" in item.cause
     assert item.cause.index("--full") < item.cause.index("--lift-hold")
