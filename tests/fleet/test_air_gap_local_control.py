@@ -493,3 +493,18 @@ def test_a_stable_rollout_names_the_domain_whose_abort_keeps_it_from_completing(
     assert "annex aborted it locally" in sites.ctl("get rollout global/sip -o json").json["rollout"].get("reason", "")
     sites.ctl("rollout resume global/sip --in annex")
     sites.wait_until(lambda: sites.get_state() == "COMPLETED", step_s=10)
+
+
+def test_the_advice_counts_the_nodes_that_a_site_has_updated(island: Zone) -> None:
+    def get_advice() -> str:
+        island.controller.send_bundle(island.sites.fleet.root)
+        island.sites.wait(15)
+        return island.sites.ctl("rollout status global/sip", code=None).out
+
+    island.release("2.0")
+    assert "updated in air-gapped sites" not in get_advice()
+    island.deliver("2.0")
+    assert "SAFE  1 node updated; 1 node updated in air-gapped sites (last known)" in get_advice()
+
+    island.sites.ctl("delete node root-node --reason unused")
+    assert "SAFE  1 node updated in air-gapped sites (last known)" in get_advice()

@@ -33,7 +33,7 @@ from controller.features.rollouts.rollout import (
     read_rollout,
     read_rollout_record,
 )
-from controller.features.rollouts.sites import build_site_messages
+from controller.features.rollouts.sites import build_site_messages, count_updated_in_sites
 from controller.features.rollouts.verdict import advise
 from controller.features.rollouts.waves import Rows, is_reachable
 from controller.fleet.assignment.assigned import Assignments
@@ -98,7 +98,9 @@ class RolloutReports(ServicePart):
                 stale_reasons.append(
                     f"no report on this revision yet from {format_count(unreported_domain_count, 'domain')}"
                 )
-            reply.advice, reasons = advise(status, stale_reasons)
+            lead_rollout = read_rollout(state, domain_rollout)
+            site_updated_count = count_updated_in_sites(state, lead_rollout) if lead_rollout else 0
+            reply.advice, reasons = advise(status, stale_reasons, site_updated_count)
             reply.reasons.extend(reasons)
             if has_site_completed:
                 reply.reasons.append(f"the counts of air-gapped {domain_rollout.domain} are last known values")

@@ -77,6 +77,12 @@ def has_passed_in_a_site(rollout: Rollout, records: Mapping[str, DomainRolloutRe
     )
 
 
+def count_updated_in_sites(state: FederationState, rollout: Rollout) -> int:
+    """Returns the number of nodes that sites have reported as updated to the target."""
+    records = read_site_records(state, rollout).values()
+    return sum(count_nodes(record.waves, "succeeded") for record in records if record.target == rollout.target)
+
+
 def describe_pending_sites(rollout: Rollout, pending: Sequence[str], records: Mapping[str, DomainRolloutRecord]) -> str:
     """Explains which sites a rollout is waiting for. A site that needs a user is named first."""
     if stalled := [site for site in pending if records[site].is_stalled and records[site].revision == rollout.revision]:

@@ -66,9 +66,15 @@ def count_open_waves(
     return len(waves)
 
 
-def advise(status: rollout_pb2.Rollout, stale_reasons: Sequence[str]) -> tuple[advice_pb2.Advice, list[str]]:
-    """Returns advice on whether to continue a rollout, and the reasons. `stale_reasons` describes domains with stale
-    counts.
+def advise(
+    status: rollout_pb2.Rollout, stale_reasons: Sequence[str], site_updated_count: int
+) -> tuple[advice_pb2.Advice, list[str]]:
+    """Returns advice on whether to continue a rollout, and the reasons.
+
+    Args:
+        status: The rollout, whose counts exclude air-gapped sites.
+        stale_reasons: Describes the domains with stale counts.
+        site_updated_count: The number of nodes that air-gapped sites have updated. It does not affect the advice.
     """
     waves = status.waves
     if not status.state:
@@ -90,7 +96,12 @@ def advise(status: rollout_pb2.Rollout, stale_reasons: Sequence[str]) -> tuple[a
     else:
         lacks_evidence = count_nodes(waves, "unapplied") > 0
     advice = advice_pb2.ADVICE_WAIT if lacks_evidence else advice_pb2.ADVICE_SAFE
-    return advice, [f"{format_count(updated_count, 'node')} updated{format_other_counts(waves)}"]
+    reason = f"{format_count(updated_count, 'node')} updated{format_other_counts(waves)}"
+    if site_updated_count:
+        in_sites = f"{format_count(site_updated_count, 'node')} updated in air-gapped sites (last known)"
+        has_connected_nodes = updated_count or format_other_counts(waves)
+        reason = f"{reason}; {in_sites}" if has_connected_nodes else in_sites
+    return advice, [reason]
 
 
 def format_other_counts(waves: Sequence[Counts]) -> str:
