@@ -508,3 +508,13 @@ def test_the_advice_counts_the_nodes_that_a_site_has_updated(island: Zone) -> No
 
     island.sites.ctl("delete node root-node --reason unused")
     assert "SAFE  1 node updated in air-gapped sites (last known)" in get_advice()
+
+
+def test_an_export_lists_only_the_commands_for_the_site(island: Zone) -> None:
+    ctl, directory = island.sites.ctl, island.sites.fleet.directory
+    ctl("command ping root-node --wait")
+    assert "command" not in ctl("bundle export --to island --out", directory / "first").err
+
+    island.controller.send_bundle(island.sites.fleet.root)
+    ctl("command ping zone-node")
+    assert "1 command: " in ctl("bundle export --to island --out", directory / "second").err

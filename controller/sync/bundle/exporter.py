@@ -83,8 +83,9 @@ class BundleExporter:
         directory: Path,
     ) -> None:
         self.payload_bytes = 0
+        child_path = None if options.peer.is_parent else replica.state.authority.get_path(options.peer.domain)
         #: The resources that the events written so far change.
-        self.resources = ExportedResources()
+        self.resources = ExportedResources(ancestors=(child_path or ())[:-1])
         #: For a child: its policies as of the last exported event. They can change while the volumes are written.
         self.histories: list[PolicyHistory] = []
         self._replica = replica

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import heapq
 from collections import defaultdict
+from collections.abc import Collection
 from typing import Final, NamedTuple
 
 from controller.fleet.audit.entries import UNAUDITED_ASPECTS
@@ -95,9 +96,14 @@ def find_relinked(before: FederationState, after: FederationState, domain: str) 
 
 
 class ExportedResources:
-    """Collects the resources of the `KINDS` that the rollout records of an export change."""
+    """Collects the resources of the `KINDS` that the rollout records of an export change.
 
-    def __init__(self) -> None:
+    `ancestors` are the domains upstream of a recipient that is a child. Their streams also carry the commands for their
+    own nodes, which are omitted because they have no effect at the recipient.
+    """
+
+    def __init__(self, ancestors: Collection[str]) -> None:
+        self._ancestors = ancestors
         self._names: defaultdict[str, set[str]] = defaultdict(set)
         self._decoder = EventDecoder()
 
@@ -112,6 +118,8 @@ class ExportedResources:
             return
         for write in filter(None, try_decode_batch(stream, batch, batch.events[:], self._decoder) or ()):
             resource = find_resource(stream.domain, write.subject)
+            if resource.collection == "commands" and stream.domain in self._ancestors:
+                continue
             if resource.collection in KINDS and write.aspect not in UNAUDITED_ASPECTS:
                 self._names[resource.collection].add(resource.name)
 
