@@ -105,7 +105,7 @@ def test_diff_notices_settings_that_changed_after_an_export(fleet: Fleet) -> Non
     ctl("set authority zone --autonomy isolated,versions --sync continuous")
 
     assert sorted(ctl("diff -f", files, code=ExitCode.DIFFERENT).out.splitlines()) == [
-        "    controller.autonomy.canDeployVersions: true → none",
+        "    controller.autonomy.canDeployVersions: true → false",
         '    controller.sync.frequency: none → "3600s"',
         '    controller.sync.mode: "SYNC_MODE_CONTINUOUS" → "SYNC_MODE_OPPORTUNISTIC"',
         "~ domain zone",

@@ -122,7 +122,7 @@ def test_a_revert_removes_the_fields_that_the_commit_added(repository: Repositor
     assert delivered_config(nodes[1])["debug"]
 
     repository.commit({"expires": 600})
-    assert "spec.enforced: true → none" in repository.diff()
+    assert "spec.enforced: true → false" in repository.diff()
     repository.roll_out()
     assert "enforced" not in repository.ctl("get policy global/sip -o yaml").out
     assert delivered_config(nodes[1]) == {"expires": 600}

@@ -339,8 +339,22 @@ def _preview_change(
 
 def _format_field_changes(change: ResourceChange) -> Iterator[str]:
     for path, sides in change.values.items() if change.after else ():
-        before = "" if change.before is None else f"{_format_value(sides, 'before')} → "
-        yield f"{path}: {before}{_format_value(sides, 'after')}"
+        values = {"before": False, "after": False} | sides if _is_false_if_unset(change.after, path) else sides
+        before = "" if change.before is None else f"{_format_value(values, 'before')} → "
+        yield f"{path}: {before}{_format_value(values, 'after')}"
+
+
+def _is_false_if_unset(resource: Any, path: str) -> bool:
+    """Returns whether a JSON path names a boolean field without presence, which JSON omits if it is false."""
+    message, field = resource.DESCRIPTOR, None
+    for name in path.split("."):
+        if message is None:
+            return False
+        is_map_key = message.GetOptions().map_entry
+        if (field := message.fields_by_camelcase_name.get("value" if is_map_key else name)) is None:
+            return False
+        message = field.message_type
+    return field is not None and field.type == field.TYPE_BOOL and not field.has_presence
 
 
 def _format_deferred_prune(blockers: Sequence[str]) -> str:

@@ -46,15 +46,17 @@ def policy_document(name: str = "base", **spec: object) -> dict[str, object]:
 async def test_a_policy_document_replaces_the_whole_spec(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
-    controller.on(policy_pb2.GetPolicyRequest, policy(priority=5, components=app(configuration={"tls": 1})))
+    controller.on(policy_pb2.GetPolicyRequest, policy(priority=5, components=app(configuration={"tls": 1, "v6": True})))
     controller.on(policy_pb2.PreviewPolicyRequest, policy_pb2.PreviewPolicyResponse())
     controller.on(policy_pb2.UpdatePolicyRequest, UPDATED)
-    spec = {"components": {"app": {"configuration": {"tls": True}}}, "strategy": {}}
+    spec = {"components": {"app": {"configuration": {"tls": True}}}, "enforced": True, "strategy": {}}
     fleet = write_documents(tmp_path, policy_document("base", **spec))
     result = await ctl("apply", "-f", fleet, "--server", await serve(controller))
     assert sorted(result.out.splitlines()) == [
         "    plan: changes no nodes",
         "    spec.components.app.configuration.tls: 1 → true",
+        "    spec.components.app.configuration.v6: true → none",
+        "    spec.enforced: false → true",
         "    spec.priority: 5 → none",
         "    spec.strategy: none → {}",
         "~ policy a1/base",
