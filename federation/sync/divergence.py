@@ -14,7 +14,8 @@ from federation.sync.fork_search import PeerPosition, build_peer_position, get_r
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.sync.verification import PeerVerification, is_compared
-from souverix.internal.v1 import sync_pb2
+from federation.writes.receive import StreamHead, is_decided_range
+from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1.verification_pb2 import MISMATCH_KIND_VALUES
 
 
@@ -54,6 +55,8 @@ class DivergenceTracker:
         self._incomplete_streams: dict[StreamId, int] = {}
         #: IDs of the keys that signed events from the peer, but are not in the log yet.
         self._awaited_keys: set[str] = set()
+        #: The end of the latest such batch in each stream. An operator's decision can take the place of its key.
+        self._awaited_ends: dict[StreamId, StreamHead] = {}
         #: The local positions in this controller's own streams to which the peer has such events.
         self._occupied_streams: dict[StreamId, int] = {}
         #: Streams in which the child is ahead and whose writer is unknown, so it could be upstream or downstream.
@@ -110,9 +113,10 @@ class DivergenceTracker:
             for stream in streams
         )
 
-    def await_key(self, stream: StreamId, key_id: str) -> None:
+    def await_key(self, stream: StreamId, signature: event_pb2.BatchSignature) -> None:
         """Records that the peer has sent events that were not stored, because their key is unknown."""
-        self._awaited_keys.add(key_id)
+        self._awaited_keys.add(signature.key_id)
+        self._awaited_ends[stream] = StreamHead(signature.sequence, signature.chain_hash)
         if stream.origin.controller == self._state.controller:
             self._occupied_streams.setdefault(stream, self._state.received(stream))
 
@@ -137,6 +141,7 @@ class DivergenceTracker:
             or self._has_revalidated_events()
             or self._has_completed_revoked_stream()
             or self._has_awaited_key()
+            or self._has_decided_batch()
             or self._has_forked_own_stream()
             or (tree_changed and self._has_unrecorded_collision)
             or (tree_changed and self._has_expired_collision())
@@ -157,6 +162,14 @@ class DivergenceTracker:
             state.keys.has_key(writer, key_id)
             for key_id in self._awaited_keys
             for writer in (*self._scope.get_upstream_writers(), self._scope.peer)
+        )
+
+    def _has_decided_batch(self) -> bool:
+        """Returns whether an operator's decision has made the key of an unstored batch unnecessary."""
+        state = self._state
+        return any(
+            is_decided_range(self._scope.peer, stream, state.received(stream) + 1, end, state)
+            for stream, end in self._awaited_ends.items()
         )
 
     def _has_forked_own_stream(self) -> bool:

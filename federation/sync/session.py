@@ -229,8 +229,8 @@ class SyncSession:
         return send_effects([*self._acknowledgements.build_ack_frames(streams), credit])
 
     def await_key(self, batch: event_pb2.EventBatch) -> None:
-        """Restarts the session once the key of an unstored batch is in the local log, so that the peer resends it."""
-        self._divergence.await_key(stream_from_message(batch.stream), batch.signature.key_id)
+        """Restarts the session once an unstored batch has its key or a decision, so that the peer resends it."""
+        self._divergence.await_key(stream_from_message(batch.stream), batch.signature)
 
     def withhold(self, streams: Iterable[StreamId]) -> None:
         """Excludes the streams in `ForkResult.withheld` from sending. Must be called before `on_compared`."""

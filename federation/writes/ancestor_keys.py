@@ -3,7 +3,7 @@
 A batch with an unknown key is normally stored until its grant arrives. A stolen region could thus append a batch with
 an invented key to the root's stream at a zone, which would then reject the root's next event: the region's revocation.
 A stolen parent could do the same to the streams of its replacement. The sender keeps such batches until the key is
-known.
+known, or until an operator has accepted or discarded them.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from federation.events.incarnations import FIRST_INCARNATION, get_generation
 from federation.rules.acceptance import read_valid_genesis
 from federation.rules.streams import ReceivedBatch
 from federation.state.state import FederationState
+from federation.writes.receive import StreamHead, is_decided_range
 
 
 class AncestorKeys:
@@ -37,6 +38,9 @@ class AncestorKeys:
         if state.authority.get_path(domain) == (domain,):
             return self._admit_from_root(peer, stream, batch)
         if state.keys.has_key(writer, batch.signature.key_id):
+            return True
+        end = StreamHead(batch.signature.sequence, batch.signature.chain_hash)
+        if is_decided_range(peer, stream, end.received - len(batch.writes) + 1, end, state):
             return True
         is_ancestor = writer in state.authority.list_upstream_controllers(state.controller)
         if writer == peer and (is_ancestor or peer_is_parent):

@@ -126,7 +126,11 @@ def check_received_batch(
         # Once stored, a controller's own events are applied without checks.
         return BatchDecision(ReceiveResult.QUARANTINED, batch, OUT_OF_SCOPE)
     keys = state.keys
-    needs_key = is_own_stream and not _is_certified_return(peer, stream, batch, state)
+    batch_end = StreamHead(batch.signature.sequence, batch.signature.chain_hash)
+    needs_key = is_own_stream and not (
+        _is_certified_return(peer, stream, batch, state)
+        or is_decided_range(peer, stream, head.received + 1, batch_end, state)
+    )
     if (
         needs_key
         and state.can_await_grant(stream.origin)
@@ -191,6 +195,20 @@ def _is_certified_return(peer: str, stream: StreamId, batch: event_pb2.EventBatc
         and batch.first_sequence <= limit.last
         and peer in state.authority.list_upstream_controllers(state.controller)
     )
+
+
+def is_decided_range(peer: str, stream: StreamId, first_sequence: int, end: StreamHead, state: FederationState) -> bool:
+    """Returns whether an upstream peer is sending only events that an operator has accepted or discarded.
+
+    An operator decides about events whose key grant is lost or void, so waiting for the grant would never end.
+    """
+    next_sequence = first_sequence
+    for decision in sorted(state.validity.restrictions.decisions(stream)):
+        is_other_fork = decision.last == end.received and decision.chain_hash != end.chain_hash
+        if decision.first <= next_sequence <= decision.last and not is_other_fork:
+            next_sequence = decision.last + 1
+    is_covered = first_sequence <= end.received < next_sequence
+    return is_covered and peer in state.authority.list_upstream_controllers(state.controller)
 
 
 def is_stream_full(state: FederationState, stream: StreamId) -> bool:

@@ -92,6 +92,14 @@ def test_invariants_hold_for_regression_disasters(seed: int, monkeypatch: pytest
 
 @pytest.mark.parametrize(
     "seed",
+    [pytest.param(1200632, id="an operator accepts events whose key both their writer and its parent have lost")],
+)
+def test_invariants_hold_for_regression_restores(seed: int) -> None:
+    simulate_disaster(seed)
+
+
+@pytest.mark.parametrize(
+    "seed",
     [
         pytest.param(976017, id="an unknown key signs the replacement's stream"),
         pytest.param(1101692, id="a fork takes the place of a new zone's declaration"),
