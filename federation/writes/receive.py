@@ -1,6 +1,6 @@
 """Decides whether to store a batch received from a peer.
 
-A batch is accepted, ignored as a duplicate, rejected because of a gap, or quarantined as evidence.
+A batch is accepted, ignored as a duplicate, declined, rejected because of a gap, or quarantined as evidence.
 `federation.writes.proposal` records the result, and `federation.state.batch_applier` decides when accepted events are
 applied.
 """
@@ -29,9 +29,6 @@ OWN_STREAM_AHEAD = "OWN_STREAM_AHEAD"
 
 #: Quarantine reason: the events do not continue the local hash chain, because of a fork or tampering.
 CHAIN_MISMATCH = "CHAIN_MISMATCH"
-
-#: Quarantine reason: a collapsed batch of a revoked stream came from a peer that cannot vouch for it.
-EVENTS_REMOVED = "EVENTS_REMOVED"
 
 #: Quarantine reason: the batch claims a key generation that its writer was not granted.
 GENERATION_NOT_GRANTED = "GENERATION_NOT_GRANTED"
@@ -62,7 +59,8 @@ class ReceiveResult(enum.Enum):
     #: The receiver's or an ancestor's events arrived before the grant of their signing key. Nothing was stored.
     KEY_AWAITED = "KEY_AWAITED"
     #: The batch's domain lost an ID collision, or the batch must wait for a recovery (see
-    #: `federation.sync.name_claims`). Nothing was stored, and the batch must not be acknowledged.
+    #: `federation.sync.name_claims`), or the peer cannot vouch for a collapsed batch of a revoked stream. Nothing was
+    #: stored, and the batch must not be acknowledged.
     DECLINED = "DECLINED"
 
 
@@ -143,7 +141,8 @@ def check_received_batch(
     if verification is None or verification.batch is not batch or verification.previous_hash != head.chain_hash:
         verification = verify_batch(stream, batch, head.chain_hash, keys, state.decoder)
     if is_collapsed(batch) and state.limit(stream) and not can_vouch_for(peer, stream, state):
-        return BatchDecision(ReceiveResult.QUARANTINED, batch, EVENTS_REMOVED)
+        # An honest child sends these to a rebuilt parent, and a batch without events is no evidence of a forgery.
+        return BatchDecision(ReceiveResult.DECLINED, batch)
     if not verification.is_chain_valid:
         return _classify_mismatched_batch(peer, stream, batch, state, CHAIN_MISMATCH)
     verified = keys.has_key(stream.origin.controller, batch.signature.key_id)

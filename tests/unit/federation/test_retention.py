@@ -22,7 +22,7 @@ from federation.sync.name_claims import receive_on_link
 from federation.sync.settings import PeerRole
 from federation.writes import pruned_values
 from federation.writes.placement import find_late_writes, move_node
-from federation.writes.receive import EVENTS_REMOVED, ReceiveResult
+from federation.writes.receive import ReceiveResult
 from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2
@@ -221,9 +221,9 @@ def test_a_child_cannot_vouch_for_collapsed_batches_of_a_revoked_stream(
     }
     root.revoke_controller(region.name, positions)
 
-    assert root.submit(lambda p: p.receive(zone.name, batch)) is ReceiveResult.QUARANTINED
-    assert root.last_applied is not None
-    assert root.last_applied.quarantined == [(stream, EVENTS_REMOVED)]
+    assert root.submit(lambda p: p.receive(zone.name, batch)) is ReceiveResult.DECLINED
+    assert not root.state.received(stream)
+    assert not root.state.evidence
 
 
 @pytest.mark.parametrize("is_forked", [False, True])
