@@ -6,7 +6,9 @@ parent does not have, and a zone that the parent returns only after the administ
 
 I31: a controller that is in sync with any witness of a decision enforces that decision again, without an
 administrator, and has no link with a retired zone. A witness is a peer that was in sync after the decision,
-unless it has quarantined the decision because its author was revoked, or has since been restored or rebuilt.
+unless it has quarantined the decision because its author was revoked, or has since been restored or rebuilt. Nor is
+a zone that had to drop its copy because the controller retired the copy's signing key during an undetected rollback:
+such a copy is indistinguishable from a forgery with the old key. I16 then requires a report.
 
 I32: recovery ends. A region needs no administrator if its parent is healthy. In the end, no controller is in recovery
 mode, every zone that was not stolen is a member, and no zone is a member that was retired since the restore. A
@@ -17,14 +19,19 @@ I33: no zone's log reveals a decision about a sibling.
 
 from __future__ import annotations
 
-from federation.events.aspects import RETIREMENT
+from controller.pki.storage_cipher import StorageCipher
+from federation.events.aspects import MEMBERSHIP_COPY, RETIREMENT
 from federation.events.causality import covers
+from federation.events.codec import stream_from_message
+from federation.events.identifiers import Lane
 from federation.events.incarnations import FIRST_INCARNATION, get_generation, get_restore_number
 from federation.rules.keys import KEY_UNKNOWN
 from federation.state.state import FederationState
+from souverix.internal.v1 import event_pb2
 from tests.simulation.disasters.administrator import Administrator, Withdrawal, reason_for
 from tests.simulation.disasters.fleet import DisasterFleet
 from tests.simulation.fleet import Controller, leader_of
+from tests.simulation.losses import iter_writes
 from tests.simulation.observed_state import has_joined
 from tests.simulation.recovery import Leader
 from tests.simulation.world import InvariantViolated
@@ -95,6 +102,8 @@ class Checks:
                 raise InvariantViolated("I31", f"{withdrawal.zone.name} is retired, and still linked")
             # A revocation waits until its domain is admitted. Nothing of that domain is accepted meanwhile.
             is_due = withdrawal.key.aspect == RETIREMENT or has_joined(state, withdrawal.zone.domain)
+            if withdrawal.predates_restore and not self._has_detected_restore(state):
+                withdrawal.witnesses -= {zone for zone in fleet.zones if self._has_dropped_with_key(zone, withdrawal)}
             if withdrawal.is_effective(state):
                 if self._is_only_repeated(withdrawal, state):
                     continue
@@ -110,6 +119,32 @@ class Checks:
         can_write = not leader_of(victim).proposal().signing_blocked
         if has_healthy_parent and can_write and self._is_recovering(victim):
             raise InvariantViolated("I32", f"{victim.name} does not catch up with its parent")
+
+    def _has_dropped_with_key(self, zone: Controller, withdrawal: Withdrawal) -> bool:
+        """Returns whether a zone had a decision, and has truncated every copy, each signed with a retired key."""
+        state, truncations = leader_of(self._fleet.victim).state, leader_of(zone).state.validity.truncations
+        if not truncations:
+            return False
+        are_dropped = [
+            dropped_by is not None
+            and state.keys.is_replaced(stream_from_message(batch.stream), batch.signature.key_id, state.authority)
+            for commit in zone.log.commits
+            for batch, dropped_by in truncations.batches(commit)
+            if self._contains_decision(batch, withdrawal)
+        ]
+        return bool(are_dropped) and all(are_dropped)
+
+    def _contains_decision(self, batch: event_pb2.EventBatch, withdrawal: Withdrawal) -> bool:
+        """Returns whether a batch has a decision or the victim's encrypted copy of it, even if it was reappended."""
+        cipher, decision = StorageCipher(self._fleet.victim.name.encode()), withdrawal.write
+        for _, write in iter_writes([event_pb2.Commit(batches=[batch])], Lane.CONTROL):
+            raw = write.raw
+            if write.aspect == MEMBERSHIP_COPY:
+                raw = event_pb2.MembershipCopy.Content.FromString(cipher.decrypt(write.body().ciphertext) or b"").event
+            event = event_pb2.Event.FromString(raw)
+            if (event.subject, event.hlc) == (decision.subject, decision.hlc):
+                return True
+        return False
 
     def _is_only_repeated(self, withdrawal: Withdrawal, state: FederationState) -> bool:
         """Returns whether a lost decision is effective only because the administrator has made it again.
