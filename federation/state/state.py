@@ -313,6 +313,9 @@ class FederationState:
                 if stream.origin.controller == self.controller:
                     self.reappend_queue.record_dropped(offset, dropped_by, stream, writes)
                 self.dropped.add(stream.domain, writes)
+                if self.limit(stream) is not None:
+                    # A revoked writer does not append its dropped events again.
+                    self.voided.add_grants(writes)
                 self.voided.check_dropped(stream, writes, truncations.last_in_common(stream, dropped_by))
                 continue
             received_batch = prepared_batches.get((stream, batch.first_sequence)) if prepared_batches else None

@@ -68,12 +68,18 @@ class VoidedEvents:
         """Tracks void events of a stream."""
         self.streams.setdefault(stream, 0)
         reported = [write for write in writes if write and write.aspect not in _UNREPORTED_ASPECTS]
+        self.add_grants(reported)
         for write in reported:
-            if write.aspect in (AUTHORITY, KEY_GRANT) and len(self.grants) < MAX_TRACKED_EVENTS:
-                self.grants.add(write.subject[:MAX_NAME_LENGTH])
-            elif write.aspect == MEMBERSHIP_COPY:
+            if write.aspect == MEMBERSHIP_COPY:
                 self._keep_copy(stream.domain, write.body().ciphertext)
         self.events.add(stream.domain, reported)
+
+    def add_grants(self, writes: Iterable[Write | None]) -> None:
+        """Tracks the authority records and key grants among void events, so that their dependents are reported."""
+        for write in filter(None, writes):
+            if write.aspect in (AUTHORITY, KEY_GRANT) and len(self.grants) < MAX_TRACKED_EVENTS:
+                self.grants.add(write.subject[:MAX_NAME_LENGTH])
+                self.events.change_count += 1
 
     def _keep_copy(self, domain: str, ciphertext: bytes) -> None:
         """Keeps the oldest copies, so that a thief cannot displace those from before the theft."""

@@ -105,7 +105,7 @@ def _iter_writers(state: FederationState, record: records_pb2.DroppedEvents) -> 
         return
     grantors = {
         event.subject: event.controller
-        for event in chain.from_iterable(state.voided.events.missing.values())
+        for event in chain(*state.dropped.missing.values(), *state.voided.events.missing.values())
         if event.aspect == KEY_GRANT
     }
     for writer in writers:

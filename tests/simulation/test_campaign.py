@@ -108,6 +108,7 @@ def test_invariants_hold_for_regression_restores(seed: int) -> None:
         pytest.param(976017, id="an unknown key signs the replacement's stream"),
         pytest.param(1101692, id="a fork takes the place of a new zone's declaration"),
         pytest.param(1101882, id="a new zone receives its retirement instead of its join"),
+        pytest.param(1200065, id="a fork repair drops a zone's key grant"),
     ],
 )
 def test_invariants_hold_for_regression_thefts(seed: int) -> None:
