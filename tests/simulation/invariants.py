@@ -379,6 +379,7 @@ def _check_terms(fleet: Fleet, states: dict[str, FederationState]) -> None:
         # After a restore, a log may begin a second version of a term. The tenure that is valid in the end
         # replaces the other.
         stands = tuple(record.since)
+        may_reissue_terms = not fleet.history.forgetful.isdisjoint(root.authority.controllers_on_path(record.parent))
         for sibling in ranked:
             lost = tenures.get(get_execution(sibling))
             if (
@@ -390,6 +391,9 @@ def _check_terms(fleet: Fleet, states: dict[str, FederationState]) -> None:
                 and won.since != stands
                 # An ancestor domain's newer term outranks every master-of-record appointed under an older one.
                 and winner.term[:-1] <= sibling.term[:-1]
+                # A forced transfer to the current master-of-record starts a term within the old tenure. That term can
+                # reuse the number of a lost or voided transfer, whose target then is a rival and not a successor.
+                and not (may_reissue_terms and winner.term >= sibling.term)
             ):
                 _fail(
                     "I6",
