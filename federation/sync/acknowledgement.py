@@ -90,6 +90,8 @@ class Acknowledgements:
         self.pending = PendingAcknowledgements(known=not stores_blobs)
         #: Revoked streams that are not sent, because the peer has a different fork of them.
         self.withheld: set[StreamId] = set()
+        #: The domains whose received batches were not acknowledged because of an ID collision.
+        self._skipped_domains: set[str] = set()
         self._rate = RateMeter()
         #: The end of the log when the peer last had no debt. Only a commit can create new debt.
         self._debt_free_offset: int | None = None
@@ -176,15 +178,23 @@ class Acknowledgements:
 
     def build_ack_frames(self, streams: Iterable[StreamId]) -> list[sync_pb2.Frame]:
         """Builds frames that acknowledge `streams` up to the point where their events and blobs are durable."""
-        return self._build_frames(
-            self._domain,
-            {
-                stream: self.pending.durable_sequence(stream, self._state.received(stream))
-                for stream in streams
-                # Skip colliding domain IDs, where the local stream is not the one that the peer sent.
-                if self._scope.is_unambiguous(stream.domain)
-            },
-        )
+        positions = {}
+        for stream in streams:
+            if self._scope.is_unambiguous(stream.domain):
+                positions[stream] = self.pending.durable_sequence(stream, self._state.received(stream))
+            else:
+                # The domain ID collides, so the local stream may not be the one that the peer sent.
+                self._skipped_domains.add(stream.domain)
+        return self._build_frames(self._domain, positions)
+
+    @property
+    def has_expired_collision(self) -> bool:
+        """Whether a collision that prevented an acknowledgement has ended, so that the peer would wait forever.
+
+        For example, a replacement stores a thief's collision record in one commit with the domain's events, and
+        receives the key grant that expires the record afterwards.
+        """
+        return any(map(self._scope.is_unambiguous, self._skipped_domains))
 
     def telemetry_frames(self) -> list[sync_pb2.Frame]:
         """Builds acknowledgements for all telemetry streams. Returns nothing until the scan for missing blobs

@@ -187,7 +187,9 @@ class SyncSession:
             return self.close(rejection.reason, rejection.message)
         if self.phase is not SyncPhase.SYNCING:
             return []
-        if self._divergence.needs_new_comparison(tree_changed=tree_changed):
+        if self._divergence.needs_new_comparison(tree_changed=tree_changed) or (
+            tree_changed and self._acknowledgements.has_expired_collision
+        ):
             message = "received new keys, domains or revocations; reconnecting to compare positions again"
             return self.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, message)
         if self.scope.postponed_streams and not is_catching_up_with_parent(

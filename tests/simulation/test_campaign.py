@@ -110,6 +110,7 @@ def test_invariants_hold_for_regression_restores(seed: int) -> None:
         pytest.param(1101882, id="a new zone receives its retirement instead of its join"),
         pytest.param(1200065, id="a fork repair drops a zone's key grant"),
         pytest.param(1200260, id="a replaced root reuses a voided term for itself"),
+        pytest.param(1200374, id="a collision record expires after it has prevented an acknowledgement"),
     ],
 )
 def test_invariants_hold_for_regression_thefts(seed: int) -> None:
