@@ -11,6 +11,7 @@ from controller.features.attention.probes.grants import (
     INACTIVE_KEY_REASONS,
     check_rejected_grants,
     check_unknown_to_parent,
+    is_grant_awaiting_acceptance,
 )
 from controller.features.attention.probes.local_domain import check_retirement
 from controller.features.attention.probes.moves import check_abandoned_sources, check_open_writers, check_progress
@@ -96,6 +97,11 @@ def _iter_actions(fleet: Fleet) -> Iterator[Action]:
             command = partial(rebuild, child=controller)
             yield from _ask_parent(parent, controller.domain, f"rebuilds {controller.name}", command)
         elif needs_replacement or leader_of(controller).proposal().signing_blocked in INACTIVE_KEY_REASONS:
+            leader = leader_of(controller)
+            if not needs_replacement and is_grant_awaiting_acceptance(
+                leader.state, leader.identity.origin, controller.domain
+            ):
+                yield from _accept_batches(controller, controller.domain)
             command = partial(grant_key, child=controller)
             yield from _ask_parent(parent, controller.domain, f"grants {controller.name} a key", command)
     for controller in members[1:]:

@@ -111,6 +111,7 @@ def test_invariants_hold_for_regression_restores(seed: int) -> None:
         pytest.param(1200065, id="a fork repair drops a zone's key grant"),
         pytest.param(1200260, id="a replaced root reuses a voided term for itself"),
         pytest.param(1200374, id="a collision record expires after it has prevented an acknowledgement"),
+        pytest.param(1200855, id="a voided key signs a zone's next key grant"),
     ],
 )
 def test_invariants_hold_for_regression_thefts(seed: int) -> None:

@@ -11,6 +11,8 @@ from controller.fleet.attention.rules import Severity
 from controller.fleet.attention.signals import RejectedGrant, Signals, UnknownToParent
 from controller.fleet.recovery import PREVIEW_COMMAND
 from controller.sync.pending_grants import admit_command, find_lost_children
+from federation.events.aspects import KEY_GRANT
+from federation.events.identifiers import Origin
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN, OUT_OF_SCOPE
 from federation.state.state import FederationState
 from federation.sync.grants import Grant
@@ -130,6 +132,13 @@ def probe_signing_key(context: ProbeContext) -> Iterator[Condition]:
             "and key grants are waiting for an authority transfer. Repeat the transfer if it was lost"
         )
         next_step = command
+    elif is_grant_awaiting_acceptance(context.replica.state, origin, context.domain):
+        message = (
+            "this controller cannot record reports or accept writes, because its signing key is not active, "
+            "and its key grant is in a batch whose own key is not valid. Confirm who wrote the batch, and accept it "
+            "upstream of its writer"
+        )
+        next_step = f"souverixctl get unapplied-batches --domain {context.domain}"
     elif is_grant_lost and record is not None and record.parent:
         message = (
             "this controller cannot record reports or accept writes, because it has no grant for its signing "
@@ -145,4 +154,21 @@ def probe_signing_key(context: ProbeContext) -> Iterator[Condition]:
         context.now_ms,
         message,
         next_step,
+    )
+
+
+def is_grant_awaiting_acceptance(state: FederationState, origin: Origin, domain: str) -> bool:
+    """Returns whether a key grant for this controller is blocked until an operator accepts an ancestor's batch.
+
+    For example, a revocation has voided the key with which the parent signed the grant. A new grant would wait in the
+    same stream. The result is False if `origin` has lost its key generation, because it then needs a replacement.
+    """
+    ancestors = state.authority.list_upstream_controllers(origin.controller)
+    return not is_in_lost_generation(state, origin) and any(
+        write is not None and write.aspect == KEY_GRANT and write.body().controller == origin.controller
+        for stream in state.stream_directory.list_streams([domain])
+        if stream.origin.controller in ancestors
+        and state.streams[stream].waiting_reason in (KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN)
+        for batch in state.streams[stream].waiting
+        for write in batch.writes
     )
