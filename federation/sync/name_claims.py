@@ -52,7 +52,7 @@ def receive_on_link(
     if batch.arrivals and (scope.peer_role is PeerRole.CHILD or batch.ByteSize() > MAX_BATCH_BYTES):
         # A compromised child could backdate its events to protect them from a revocation.
         batch.ClearField("arrivals")
-    if _is_unverifiable_return(scope, stream, batch):
+    if _is_unverifiable_return(scope, stream, batch) or _may_be_dropped_version(scope, stream, batch):
         return ReceiveResult.KEY_AWAITED
     if stream in scope.postponed_streams or _must_await_recovery(proposal, scope, stream, batch):
         scope.postponed_streams.add(stream)
@@ -115,6 +115,21 @@ def _is_unverifiable_return(scope: LinkScope, stream: StreamId, batch: event_pb2
         scope.peer_role is PeerRole.CHILD
         and not keys.list_granted_domains(scope.peer)
         and writer in scope.table.list_upstream_controllers(scope.own_controller)
+        and not keys.has_key(writer, batch.signature.key_id)
+    )
+
+
+def _may_be_dropped_version(scope: LinkScope, stream: StreamId, batch: event_pb2.EventBatch) -> bool:
+    """Returns whether a child is refilling a stream that was truncated for another peer, and whose writer is unknown.
+
+    A truncation drops whole batches, so it can remove the genesis, and with it all key grants. Forks are compared only
+    for known writers, so the child would bring the dropped version back after every truncation.
+    """
+    keys, writer = scope.state.keys, stream.origin.controller
+    return (
+        scope.peer_role is PeerRole.CHILD
+        and any(truncation.peer != scope.peer for truncation in scope.state.validity.truncations.get(stream, ()))
+        and not keys.list_granted_domains(writer)
         and not keys.has_key(writer, batch.signature.key_id)
     )
 

@@ -195,6 +195,32 @@ def test_version_dropped_in_favor_of_the_parents_is_not_restored_by_a_child(
     assert policy_versions(zone, "region-a") == policy_versions(root, "region-a") == {"v2", "w3"}
 
 
+def test_version_dropped_together_with_the_genesis_is_not_restored_by_a_child(
+    root: MemoryController, region: MemoryController, zone: MemoryController
+) -> None:
+    stream, end = stream_of(root), forget(root, "v1")
+    connect_and_sync(region, root)
+    connect_and_sync(zone, region)
+    root.set_back(end)
+    forget(root, "w1")
+    # The region keeps nothing if it has stored the genesis and the fork in one batch.
+    region.submit(lambda p: truncate(p, {stream: event_pb2.BatchSignature()}, root.name))
+    region.start_incarnation(region.identity.incarnation)
+
+    # The child is faster than the parent.
+    _, parent_end = connect_and_sync(zone, region)
+    assert ReceiveResult.KEY_AWAITED in parent_end.results
+    assert region.state.received(stream) == 0
+
+    connect_and_sync(region, root)
+    assert policy_versions(region, ROOT) == {"w1"}
+    parent_end.wake()
+    assert parent_end.closed is not None, "the versions can now be compared"
+    _, parent_end = connect_and_sync(zone, region)
+    assert parent_end.comparison is not None
+    assert (parent_end.comparison.local_truncations, set(parent_end.comparison.peer_truncations)) == ({}, {stream})
+
+
 def test_child_discards_a_dropped_version_if_the_parents_arrives_during_the_search(
     root: MemoryController, region: MemoryController, zone: MemoryController
 ) -> None:
