@@ -98,7 +98,7 @@ class RolloutCounts:
         is_complete = status.complete or status.state == rollout_pb2.ROLLOUT_STATE_COMPLETED
         for twin in self._twins if is_complete and not self._run.is_job else ():
             self._require(self._holds(twin, status.revision), "I24", f"{twin.node.name} is behind")
-        if status.strategy.waves and advise(status, ())[0] == advice_pb2.ADVICE_SAFE and not is_complete:
+        if status.strategy.waves and advise(status, (), 0)[0] == advice_pb2.ADVICE_SAFE and not is_complete:
             canaries = {state for node, state in self._states.items() if not self._waves[node]}
             self._require(canaries.isdisjoint(FAILED), "I24", "it is SAFE despite a failed canary")
 
