@@ -447,7 +447,7 @@ class World:
         """Raises `FalseClaim` unless exactly the controllers that hold nodes have an attention item for that."""
         holders = {home.name for home in self._find_held_nodes().values()}
         for domain, controller in self.controllers.items():
-            has_item = domain in _list_flagged_domains(controller, "--lift-hold")
+            has_item = any(item.domain == domain for item in controller.attention("NODES_HELD"))
             if has_item != (domain in holders):
                 raise FalseClaim(f"held: the attention queue of {domain} is wrong, because {holders} hold nodes")
 
