@@ -53,7 +53,11 @@ def test_three_declared_levels_join_and_keep_their_declarations(fleet: Fleet) ->
     assert "without --replace" in root.ctl("create token global --child region --replace --reason test", code=4).err
 
     region = fleet.add_controller("region")
-    zone = fleet.add_controller("zone", region)
+    fleet.advance(seconds=5)
+    zone = Controller(fleet, "zone", region)
+    # As in the guide, the root forwards the request for the token.
+    zone.install("join", root.ctl("create token region --child zone -o json").json["fullToken"])
+    fleet.launch(zone)
     fleet.add_node("n0", zone)
     fleet.advance(seconds=10)
 

@@ -302,7 +302,8 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
                 problem = f"domain {child} has no controller to replace"
                 raise WrongState(problem, subject=subject, next_step="run the command again without --replace")
             check_can_attach(self._state, child, controller, spec.level)
-            require_parent_authority(self._state, child)
+            if parent == self._own_domain:  # An upstream controller only forwards the request.
+                require_parent_authority(self._state, child)
         elif spec.replace:
             if blocker:
                 next_step = (
