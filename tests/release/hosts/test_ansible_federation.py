@@ -68,7 +68,7 @@ class Deployment:
     def play(self, options: str = "") -> str:
         """Runs the playbook, and checks that it prints no secret."""
         played = self.run(f"ansible-playbook -i hosts.yml federation.yml {options}")
-        print(played)
+        print(played)  # noqa: T201 shown if the test fails
         assert not SECRET.findall(played)
         return played
 
