@@ -139,7 +139,8 @@ def test_three_levels_are_installed_and_a_region_grows_after_a_ca_rotation(deplo
     run("souverixctl pki rotation switch region-a --wait-timeout 2m")
     run("souverixctl pki rotation finish region-a --wait-timeout 2m")
     deployment.write_inventory(*DOMAINS)
-    assert changes(deployment.play("--check --limit 'region-*'"))["Copy the packages"] == {*REPLICAS}
+    preview = changes(deployment.play("--check"))
+    assert preview["Report the join that check mode skips"] == set().union(*preview.values()) == {*REPLICAS}
     assert changes(deployment.play("-vvv --limit 'region-*'"))["Join as a replica"] == {*REPLICAS}
 
     servers = ",".join(f"{host}:7443" for host in (REGION, *REPLICAS))

@@ -62,6 +62,13 @@
   # etcd admits one new member at a time.
   throttle: "{{ 1 if souverix_kind == 'replica' else 0 }}"
   changed_when: true
+  when: not ansible_check_mode
+
+- name: Report the join that check mode skips
+  ansible.builtin.debug:
+    msg: This host would join {{ souverix_domain }} as a {{ souverix_kind }}.
+  changed_when: true
+  when: ansible_check_mode
 
 # Until it expires, a used replica token could fetch the controller's private keys again.
 - name: Revoke the replica token

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 from pathlib import Path
 
-from controller.fleet.node_flags import EXPIRES, HAS_BLOBS, HAS_LINK, IS_HOME, MAY_TRANSITION
+from controller.fleet.node_flags import EXPIRES, HAS_BLOBS, HAS_LINK, HAS_MACHINE, IS_HOME, MAY_TRANSITION
 from controller.fleet.twin.history import MAX_TRANSITIONS
 from controller.readmodel.store.column_parts import ColumnChanges
 from federation.events.aspects import EXISTENCE, INVENTORY, LIFECYCLE, LINK_STATE, NODE_SPEC
@@ -73,7 +73,7 @@ async def test_stored_flags_summarize_each_node_for_scans(path: Path, log: Memor
     again = StoredState(path, log)
     await again.open()
     marks = [again.state.table.mark(ROOT, f"nodes/n{number}") for number in range(3)]
-    assert marks == [IS_HOME | EXPIRES | MAY_TRANSITION, IS_HOME | HAS_BLOBS, HAS_LINK | MAY_TRANSITION]
+    assert marks == [IS_HOME | EXPIRES | MAY_TRANSITION, IS_HOME | HAS_BLOBS, HAS_LINK | HAS_MACHINE | MAY_TRANSITION]
     await again.store.close()
 
 
