@@ -154,7 +154,8 @@ def test_three_levels_are_installed_and_a_region_grows_after_a_ca_rotation(deplo
         assert not SECRET.findall(machines[host].run("journalctl"))
 
     # The region's replicas restart, but never all at once. They need no root for that.
-    machines[ROOT].run("systemctl", "stop", "souverix-controller@global")
+    for host in (ROOT, ROOT_REPLICA):
+        machines[host].run("systemctl", "stop", "souverix-controller@global")
     deployment.write_inventory(*DOMAINS, souverix_controller_settings="[history]\nstate_days = 99")
     played = run(PLAY_AND_READ.format(options="--limit 'region-*'", read="souverixctl --context region-a get nodes"))
     assert changes(played) == {
