@@ -197,7 +197,7 @@ def test_catching_up_after_a_lifted_hold_is_not_a_failure(sites: Sites) -> None:
     site.restore(backup)
     sites.wait(60)
     (item,) = site.attention("NODES_HELD")
-    assert "bundle that its parent has exported with --full" in item.cause
+    assert "export a bundle with --full at its parent" in item.cause
     site.ctl("command apply-desired --lift-hold --yes", lifted.name)
     sites.wait_until(lambda: lifted.version == "1.0")
     sites.wait(30)
