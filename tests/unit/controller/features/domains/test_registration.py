@@ -263,8 +263,10 @@ async def test_a_declared_domain_keeps_its_settings_when_its_controller_is_regis
     )
     with pytest.raises(WrongState, match="declared with level regional"):
         await register(root, level=authority_pb2.AUTHORITY_LEVEL_LOCAL)
+    with pytest.raises(WrongState, match="declared with another autonomy"):
+        await register(root, autonomy=full_autonomy())
 
-    domain = (await register(root, ca=pki.authorities["zone"], controller="custom", autonomy=full_autonomy())).domain
+    domain = (await register(root, ca=pki.authorities["zone"], controller="custom")).domain
 
     record = domain.authority.record
     assert (record.controller, record.master_of_record, record.term) == ("custom", "custom", 2)
