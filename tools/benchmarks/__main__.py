@@ -22,6 +22,7 @@ BENCHMARKS = {
     "agent": "tools.benchmarks.agent",
     "payload": "tools.benchmarks.payload",
     "space": "tools.benchmarks.space",
+    "contacts": "tools.benchmarks.contacts",
 }
 
 

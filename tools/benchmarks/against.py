@@ -29,6 +29,7 @@ from tools.benchmarks.report import print_progress, rounded, to_json_line
 ROOT = Path(__file__).resolve().parents[2]
 
 _CODE = Path("tools/benchmarks")
+_LAB = Path("tools/lab")
 
 #: The number of run pairs. The median of five tolerates two outliers.
 PAIRS = 5
@@ -66,11 +67,22 @@ def main(arguments: Sequence[str]) -> int:
         subprocess.run(["git", "clone", "-q", ROOT, earlier], check=True)
         subprocess.run(["git", "checkout", "-q", options.commit], cwd=earlier, check=True)
         if options.same_code:
-            shutil.copytree(ROOT / _CODE, earlier / _CODE, dirs_exist_ok=True)
+            copy_benchmarks(earlier)
         subprocess.run(["make", "setup", "tools"], cwd=earlier, check=True, stdout=sys.stderr)
         for name in options.name or benchmarks.BENCHMARKS:
             print(to_json_line(compare(name, earlier, options.pairs)), flush=True)
     return 0
+
+
+def copy_benchmarks(build: Path) -> None:
+    """Gives another build this build's benchmarks, and the lab modules that it lacks.
+
+    The build keeps its own lab modules, because they know how to install and start it.
+    """
+    shutil.copytree(ROOT / _CODE, build / _CODE, dirs_exist_ok=True)
+    for module in (ROOT / _LAB).glob("*.py"):
+        if not (build / _LAB / module.name).exists():
+            shutil.copy(module, build / _LAB)
 
 
 def compare(name: str, earlier: Path, pairs: int) -> dict[str, Any]:
