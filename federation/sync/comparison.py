@@ -3,6 +3,9 @@
 Positions are exchanged only for domains whose digests differ, so controllers that are in sync exchange little data even
 with 10,000 streams. Audit streams are mostly replicated upstream only, so they are excluded from the digests and their
 positions are always sent.
+
+A child with few streams does not wait to learn which digests differ. Its hello carries its digests and all its
+positions, so both sides can send events one round trip earlier.
 """
 
 from __future__ import annotations
@@ -21,6 +24,10 @@ T = TypeVar("T")
 #: Positions per frame. 1,000 positions of about 100 bytes stay far below gRPC's message limit.
 POSITIONS_PER_FRAME = 1000
 
+#: Maximum positions in a hello, which is neither compressed nor fragmented. They take about 3 KB, or 0.2 s at
+#: 128 kbit/s. With many more, a slow link would lose more time than the round trip that they save.
+MAX_HELLO_POSITIONS = 32
+
 
 class LogComparison:
     """The local side of one session's log comparison."""
@@ -31,9 +38,20 @@ class LogComparison:
         #: The positions from which the digests were computed. The log may grow before the peer's digests arrive.
         self._positions: dict[StreamId, int] = {}
         self._matching_domains: set[str] = set()
+        self._is_in_hello = False
+
+    def add_to_hello(self, hello: sync_pb2.Hello) -> None:
+        """Adds the digests and all positions to a child's hello if they are few. No pages then remain to be sent."""
+        if len(self._get_shared_streams()) <= MAX_HELLO_POSITIONS:
+            [digests], [positions] = self.digests(), self.positions()
+            hello.digests.CopyFrom(digests)
+            hello.positions.CopyFrom(positions)
+            self._is_in_hello = True
 
     def digests(self) -> list[sync_pb2.HaveDigests]:
-        """Computes the local digests and returns them in pages. Must be called only once."""
+        """Computes the local digests and returns the pages to send. Must be called only once."""
+        if self._is_in_hello:
+            return []
         by_domain: dict[str, list[StreamId]] = {}
         shared_streams = self._get_shared_streams()
         for stream in shared_streams:
@@ -70,7 +88,9 @@ class LogComparison:
         }
 
     def positions(self) -> list[sync_pb2.HavePositions]:
-        """Returns pages of local positions, for audit streams and for the domains whose digests differ."""
+        """Returns the pages of local positions to send, for audit streams and the domains not known to match."""
+        if self._is_in_hello:
+            return []
         entries = [
             sync_pb2.StreamPosition(
                 stream=stream_to_message(stream), sequence=stream_state.received, chain_hash=stream_state.chain_hash

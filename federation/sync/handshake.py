@@ -9,7 +9,7 @@ from federation.sync.settings import PeerRole, SyncSessionSettings
 from souverix.internal.v1 import sync_pb2
 
 #: Supported protocol versions, in order of preference. A version stays for three releases after its successor appears.
-VERSIONS = (6,)
+VERSIONS = (7,)
 
 
 #: Bytes of events that a peer may send before they are durable locally. Eight full frames keep both sides' disks busy

@@ -8,8 +8,9 @@ from a small amount that keeps the link busy. If the deferred batches reach the 
 ahead for control events only, and the skipped commits are read again later. A bundle arrives as a whole, so it is
 simply written in log order.
 
-Slow links use smaller frames. There are only two frame sizes, because a session can resume an interrupted frame only if
-it builds an identical one.
+A session uses small frames until it has measured that its link is fast, because the peer can apply nothing from an
+incomplete frame. There are only two frame sizes, because a session can resume an interrupted frame only if it builds an
+identical one.
 
 Consecutive batches with the same stream, signing key and writer epoch are joined into one batch with the last
 signature. The receiver then verifies one signature for a thousand single-event commits. Event bytes are never modified.

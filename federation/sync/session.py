@@ -395,6 +395,8 @@ class SyncSession:
 
     def _build_hello(self, peer: str, now_ms: int, hlc_timestamp: int) -> Send:
         hello = build_hello(self._state, self._settings, hlc_timestamp)
+        if self.peer_role is PeerRole.PARENT:
+            self._comparison.add_to_hello(hello)
         self.transport.offer(peer, hello)
         self.heartbeats.mark_hello(hello, now_ms)
         return Send(sync_pb2.Frame(hello=hello))
@@ -416,6 +418,10 @@ class SyncSession:
         is_response = self.peer_role is PeerRole.PARENT
         effects: list[Effect] = [] if is_response else [self._build_hello(self.peer, now_ms, hlc_timestamp)]
         effects.extend(Send(sync_pb2.Frame(have_digests=page)) for page in self._comparison.digests())
+        if hello.HasField("digests"):
+            effects += self._process_frame(sync_pb2.Frame(have_digests=hello.digests), now_ms, hlc_timestamp)
+        if hello.HasField("positions"):
+            effects += self._process_frame(sync_pb2.Frame(have_positions=hello.positions), now_ms, hlc_timestamp)
         return effects
 
     def _on_digests(self, message: sync_pb2.HaveDigests) -> list[Effect]:

@@ -132,6 +132,16 @@ class PathEstimate:
             window = max(self.window_bytes, doubled_bytes if is_idle else min(doubled_bytes, target_bytes))
         self.window_bytes = int(max(MIN_WINDOW_BYTES, min(MAX_WINDOW_BYTES, window)))
 
+    def restart(self) -> None:
+        """Prepares for a new link, which may be much slower than the last one, as when a ship has left port.
+
+        A slow path is remembered, but a fast one must prove itself again. That costs little, because a new TCP
+        connection starts with a similar window.
+        """
+        self.window_bytes = min(self.window_bytes, INITIAL_WINDOW_BYTES)
+        if self.bytes_per_s is not None and self.bytes_per_s * QUEUE_S > INITIAL_WINDOW_BYTES:
+            self.bytes_per_s = None
+
     def record_timeout(self) -> None:
         """Records an idle timeout, which may mean that the path has slowed down.
 

@@ -105,6 +105,7 @@ class Transport:
         peer_path = self._get_peer_path(peer)
         # Use a copy, because an earlier session may still be open and could complete or drop the listed frames.
         self._incomplete = peer_path.incomplete = copy.deepcopy(peer_path.incomplete)
+        peer_path.estimate.restart()
         self.path, self._window = peer_path.estimate, SendWindow(peer_path.estimate)
         for digest, size in list(self._incomplete.received_sizes.items())[-len(FramePriority) :]:
             hello.incomplete_frames.add(digest=digest, stored_bytes=size)

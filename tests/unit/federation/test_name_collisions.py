@@ -242,12 +242,10 @@ def test_position_for_the_local_id_in_an_unknown_domain_does_not_close_the_sessi
     root: MemoryController, b: MemoryController
 ) -> None:
     child_end, parent_end = open_session(b, root)
-    parent_end.take(sync_pb2.Frame.FromString(child_end.outgoing.popleft()))
+    frame = sync_pb2.Frame.FromString(child_end.outgoing.popleft())
     stream = stream_to_message(StreamId("zone", Origin(root.name, "1"), Lane.CONTROL))
-    child_end.take(sync_pb2.Frame.FromString(parent_end.outgoing.popleft()))
-    parent_end.take(sync_pb2.Frame.FromString(child_end.outgoing.popleft()))
-    named = sync_pb2.StreamPosition(stream=stream, sequence=3, chain_hash=bytes(32))
-    parent_end.take(sync_pb2.Frame(have_positions=sync_pb2.HavePositions(positions=[named])))
+    frame.hello.positions.positions.add(stream=stream, sequence=3, chain_hash=bytes(32))
+    parent_end.take(frame)
     exchange_frames(child_end, parent_end)
     assert (parent_end.closed, parent_end.live) == (None, 1)
 

@@ -76,12 +76,6 @@ def test_new_child_learns_its_tree_position_and_both_sides_sync(
     assert (child_end.session.peer_in_sync, parent_end.session.peer_in_sync) == (True, True)
 
 
-def test_opening_frames_are_sent_in_order(root: MemoryController, region: MemoryController) -> None:
-    child_end, parent_end = connect_and_sync(region, root)
-    for side in (child_end, parent_end):
-        assert side.kinds_sent()[:3] == ["hello", "have_digests", "have_positions"]
-
-
 def test_new_commits_are_streamed_in_both_directions(root: MemoryController, region: MemoryController) -> None:
     child_end, parent_end = connect_and_sync(region, root)
     region.write_policy("region-a", "up")
@@ -116,15 +110,6 @@ def test_new_session_resends_nothing(root: MemoryController, region: MemoryContr
     child_end, parent_end = connect_and_sync(region, root)
     assert child_end.batches_sent() == parent_end.batches_sent() == []
     assert child_end.session.is_in_sync
-
-
-def test_domains_in_sync_exchange_only_digests(root: MemoryController, region: MemoryController) -> None:
-    region.write_policy("region-a", "v1")
-    connect_and_sync(region, root)
-    write_node(root, ROOT)
-    child_end, _ = connect_and_sync(region, root)
-    [positions] = [f.have_positions for f in child_end.sent if f.HasField("have_positions")]
-    assert {p.stream.domain for p in positions.positions} == {ROOT}
 
 
 def test_session_resumes_after_an_interruption(root: MemoryController, region: MemoryController) -> None:

@@ -12,6 +12,7 @@ from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
 from federation.sync.intake import SLOW_LINK_AFTER_MS
 from federation.sync.link.transport import MAX_FRAME_BYTES
+from federation.sync.outbox import PART_BYTES
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import sync_pb2
 from souverix.v1 import node_pb2
@@ -107,6 +108,33 @@ def test_session_survives_a_bandwidth_drop(
     line.kbit_per_s, line.round_trip_ms = path
     assert line.run_until(lambda: root.state.winner(last), 600) > 15
     assert line.sessions == 1
+
+
+@pytest.mark.parametrize("is_up", [True, False], ids=["up", "down"])
+def test_first_short_contact_after_a_fast_link_applies_events(
+    root: MemoryController, region: MemoryController, *, is_up: bool
+) -> None:
+    writer, reader = (region, root) if is_up else (root, region)
+    in_port = write_noise(writer, 200, 1, 2000)
+    line = connect_slow_link(region, root, FAST)
+    assert reader.state.winner(in_port)
+    write_noise(writer, 200, 1, 2000)
+    offset = reader.state.next_offset
+
+    line.kbit_per_s, line.round_trip_ms = 128, 600
+    line.cut()
+
+    line.run_until(lambda: reader.state.next_offset > offset, 5)
+
+
+def test_session_switches_to_large_frames_on_a_fast_link(root: MemoryController, region: MemoryController) -> None:
+    line = connect_slow_link(region, root, FAST)
+    last = write_noise(region, 400, 1, 10_000)
+    line.cut()
+    line.run_until(lambda: root.state.winner(last), 60)
+    sizes = [frame.ByteSize() for frame in line.below.sent if frame.HasField("batches")]
+    assert sizes[0] < 2 * PART_BYTES
+    assert sum(size for size in sizes if size > 2 * PART_BYTES) > 0.75 * sum(sizes)
 
 
 def test_timeout_grows_if_the_round_trip_exceeds_it(root: MemoryController, region: MemoryController) -> None:

@@ -81,3 +81,17 @@ def test_a_peer_cannot_acknowledge_more_than_was_sent() -> None:
     window.record_ack(1_000_000, 1.0)
     window.record_sent(10, 1.0)
     assert window.in_flight_bytes == 10
+
+
+def test_restart_forgets_a_fast_path_and_remembers_a_slow_one() -> None:
+    fast, thin = Line(), Line()
+    fast.run(*FAST, for_s=5)
+    thin.run(*THIN, for_s=60)
+    assert fast.path.window_bytes > INITIAL_WINDOW_BYTES
+    measured = thin.path.window_bytes, thin.path.bytes_per_s
+
+    fast.path.restart()
+    thin.path.restart()
+
+    assert (fast.path.window_bytes, fast.path.bytes_per_s) == (INITIAL_WINDOW_BYTES, None)
+    assert (thin.path.window_bytes, thin.path.bytes_per_s) == measured
