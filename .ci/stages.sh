@@ -17,10 +17,10 @@ install_packages() {
     "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends "$@" > /dev/null
 }
 
-# Installs what tests/process needs: a browser, SSH, age, HAProxy, rpm, and a software TPM and HSM with their tools.
+# Installs what tests/process needs: a browser, SSH, age, HAProxy, ip, rpm, and a software TPM and HSM with their tools.
 set_up_process_tests() {
-    install_packages age chromium chromium-headless-shell gnutls-bin haproxy jq libtss2-tcti-swtpm0 opensc \
-        openssh-client openssh-server procps python3-venv rpm softhsm2 swtpm swtpm-tools tpm2-tools
+    install_packages age chromium chromium-headless-shell gnutls-bin haproxy iproute2 jq libtss2-tcti-swtpm0 \
+        opensc openssh-client openssh-server procps python3-venv rpm softhsm2 swtpm swtpm-tools tpm2-tools
     make setup tools
 }
 
