@@ -40,6 +40,7 @@ from federation.sync.grants import read_grant
 from federation.sync.session import SyncSession
 from federation.sync.settings import HEARTBEAT_MS, PeerRole, SyncSessionSettings
 from souverix.dial import dialer as dial
+from souverix.dial.contacts import CUT_OFF, ContactDialer
 from souverix.dial.status import get_error_reason
 from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
 from souverix.tasks import spawn
@@ -54,7 +55,7 @@ _log = logging.getLogger(__name__)
 #: The reconnect backoff is reset after a session that lasted longer than this.
 STABLE_AFTER_S = 10.0
 
-#: Maximum delay between connection attempts in periodic or opportunistic mode.
+#: Maximum backoff delay in periodic or opportunistic mode.
 MAX_PROBE_INTERVAL_S = 15.0
 
 #: Maximum gRPC message size: one frame of merged event batches and its envelope, plus headroom.
@@ -97,6 +98,7 @@ class ParentDialer:
         self._backoff = Backoff()
         self._dial_now = asyncio.Event()
         self._dialer = dial.Dialer(CHANNEL_OPTIONS)
+        self._contact_dialer = ContactDialer(lambda: HEARTBEAT_MS / 1000, CHANNEL_OPTIONS)
         self._leader_since_s = time.monotonic()
         self._strategy = get_effective_sync_strategy(replica)
         self._notice: RetirementNotice | None = None
@@ -112,7 +114,8 @@ class ParentDialer:
         await self._addresses.load()
         self._leader_since_s, self._strategy = time.monotonic(), get_effective_sync_strategy(self._replica)
         with self._replica.changes.listen(self._update_strategy):
-            await self._maintain_link(journal)
+            async with self._dialer, self._contact_dialer:
+                await self._maintain_link(journal)
 
     def retirement_notices(self) -> list[RetirementNotice]:
         """Returns the parent's notice that this domain is retired, if any. A successful connection clears it."""
@@ -163,6 +166,10 @@ class ParentDialer:
                     await self._sleep_until_next_attempt(strategy.frequency_s)
                 continue
             if self._strategy != strategy or result.should_try_next_replica:
+                continue
+            if result.is_between_contacts:
+                attempt = 0
+                self._links.record_failed_attempt(self._parent.controller, result.message, wall_ms())
                 continue
             if result.duration_s > STABLE_AFTER_S:
                 attempt = 0
@@ -274,18 +281,21 @@ class ParentDialer:
         close = Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "the link was closed")
         started_s = time.monotonic()
         leader_hints: list[str] = []
-        has_untried_route = False
+        has_untried_route = is_between_contacts = False
+        is_opportunistic = strategy.mode == authority_pb2.SYNC_MODE_OPPORTUNISTIC
+        dialer = self._contact_dialer if is_opportunistic else self._dialer
         try:
-            async with await self._dialer.open(self._addresses.current, tls) as connection:
+            async with await dialer.open(self._addresses.current, tls) as connection:
                 driver.on_replicas = partial(self._addresses.learn, route=connection.route)
                 driver.address, started_s = connection.route.address, time.monotonic()
                 call = sync_pb2_grpc.SyncServiceStub(connection.channel).Connect(metadata=tuple(proofs))
                 sender_task = spawn(_send_frames(call, driver), on_failure=driver.abort)
+                cleanup_task = spawn(_close_other_attempts(dialer, driver), on_failure=None)
                 try:
                     with self._replica.changes.listen(close_if_outdated):
                         close = await driver.run(_receive_frames(call, leader_hints))
                 finally:
-                    await cancel_and_wait(sender_task)
+                    await cancel_and_wait(sender_task, cleanup_task)
                     call.cancel()
                 if close.reason == sync_pb2.GOODBYE_REASON_UNKNOWN_PEER and close.message.startswith(
                     _CLOSED_BY_PEER_PREFIX
@@ -295,13 +305,15 @@ class ParentDialer:
                     self._rejection = UnknownToParent(outcome)
                 elif driver.live.is_set() or close.reason == sync_pb2.GOODBYE_REASON_RETIRED:
                     self._rejection = None
-            if not driver.live.is_set():
-                has_untried_route = self._dialer.record_rejection(connection.route, *leader_hints[:1])
+            if is_between_contacts := connection.is_cut_off:
+                close = Close(close.reason, CUT_OFF)
+            elif not driver.live.is_set():
+                has_untried_route = dialer.record_rejection(connection.route, *leader_hints[:1])
             elif close.reason != sync_pb2.GOODBYE_REASON_IN_SYNC:
-                self._dialer.record_disconnect(connection.route)
+                dialer.record_disconnect(connection.route)
         except dial.Unreachable as error:
             close = Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, f"UNAVAILABLE: {error}")
-            started_s = time.monotonic()
+            started_s, is_between_contacts = time.monotonic(), is_opportunistic and error.timed_out
         finally:
             self._links.on_session_closed(driver, close.message)
         if close.reason != sync_pb2.GOODBYE_REASON_IN_SYNC:
@@ -312,6 +324,7 @@ class ParentDialer:
             close.retry_after_ms,
             time.monotonic() - started_s,
             has_untried_route and close.reason == sync_pb2.GOODBYE_REASON_NOT_LEADER,
+            is_between_contacts,
         )
 
     async def _present_grant(self, channel: grpc.aio.Channel) -> str:
@@ -369,6 +382,14 @@ class _SessionEnd:
     duration_s: float
     #: True if a standby answered, and this round has not tried every replica. The backoff applies only between rounds.
     should_try_next_replica: bool
+    #: True if an opportunistic link is dropping packets. A backoff could then miss the next contact.
+    is_between_contacts: bool
+
+
+async def _close_other_attempts(dialer: dial.Dialer, driver: SessionDriver) -> None:
+    """Closes the attempts to the parent's other replicas once the leader has accepted the session."""
+    await driver.live.wait()
+    await dialer.close()
 
 
 async def _send_frames(

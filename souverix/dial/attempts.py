@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
 import re
 import socket
 import ssl
 import threading
+import time
 import traceback
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
@@ -57,8 +59,11 @@ _PROXY_STATUS = re.compile(r"(?:proxy returned response code|Tunnel connection f
 #: Matches a DNS name, including one with an underscore, such as the name that nodes verify.
 _DNS_NAME = re.compile(r"(?=.{1,253}\Z)[\w-]{1,63}(\.[\w-]{1,63})*", re.ASCII)
 
+#: The channel states that end an attempt.
+_FINAL_STATES = (grpc.ChannelConnectivity.READY, grpc.ChannelConnectivity.TRANSIENT_FAILURE)
+
 #: Matches the status and address that gRPC prepends to a connection error. Callers already report the address.
-_GRPC_PREFIX = re.compile(r"^[A-Z_]+: ipv[46]:\S+: (?:Failed to connect to remote host: )?")
+_GRPC_PREFIX = re.compile(r"^[A-Z_]+: (?:ipv[46]|unix-abstract):\S+: (?:Failed to connect to remote host: )?")
 
 
 class Tls(Protocol):
@@ -83,8 +88,14 @@ class Tls(Protocol):
 class ConnectionAttempt(Protocol):
     """A connection attempt that runs in the background."""
 
+    #: The monotonic time in seconds at which the handshake started.
+    started_s: float
+
     def outcome(self) -> bool | None:
         """Returns whether the attempt succeeded, or None if it is still in progress."""
+
+    async def wait(self) -> None:
+        """Waits until the attempt has an outcome. Needs an event loop."""
 
     async def failure(self) -> str:
         """Returns the reason why the attempt failed."""
@@ -94,6 +105,21 @@ class ConnectionAttempt(Protocol):
 
     async def close(self) -> None:
         """Abandons the attempt."""
+
+
+class ChannelOwner(ConnectionAttempt, Protocol):
+    """An attempt that yields a gRPC channel, and owns that channel until it is closed."""
+
+    @property
+    def channel(self) -> Any:
+        """The channel, once the attempt has succeeded."""
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether the network is known to have dropped all packets since the server was last heard."""
+
+    def is_ready(self) -> bool:
+        """Returns whether gRPC still considers the channel connected, and the server's CA has not been superseded."""
 
 
 def resolve(address: str) -> Future[list[str]]:
@@ -116,20 +142,29 @@ class ChannelAttempt:
 
     If the server's CA is not pinned yet, or the pin fails, the attempt fetches the server's chain once without sending
     credentials, and connects with the anchor that the verifier derives from it.
+
+    If `forwarder` is set, the channel connects to that gRPC target, which must forward it over the route.
     """
 
-    def __init__(self, route: Route, tls: Tls | None, options: Options, is_blocking: bool) -> None:
+    #: gRPC does not reveal whether packets are dropped.
+    is_cut_off = False
+
+    def __init__(self, route: Route, tls: Tls | None, options: Options, is_blocking: bool, forwarder: str = "") -> None:
+        self.started_s = time.monotonic()
         channel_options: dict[str, Any] = {**CHANNEL_OPTIONS, **dict(options)}
         # Stop gRPC from choosing a proxy itself. Pass credentials as a header, because gRPC quotes proxy URLs in
         # errors.
-        channel_options["grpc.enable_http_proxy"] = int(route.proxy is not None)
-        if route.proxy is not None:
-            channel_options["grpc.http_proxy"] = f"http://{route.proxy.address}"
-            if route.proxy.authorization:
-                header = f"Proxy-Authorization:{route.proxy.authorization}"
+        proxy = None if forwarder else route.proxy
+        channel_options["grpc.enable_http_proxy"] = int(proxy is not None)
+        if proxy is not None:
+            channel_options["grpc.http_proxy"] = f"http://{proxy.address}"
+            if proxy.authorization:
+                header = f"Proxy-Authorization:{proxy.authorization}"
                 channel_options["grpc.http_connect_headers"] = header
         self._options = channel_options
         self._route = route
+        # The explicit scheme prevents a host named "unix" from being parsed as a scheme.
+        self._target = forwarder or f"dns:///{route.target}"
         self._is_blocking = is_blocking
         self._tls = tls
         self._name = (tls.server_name if tls else None) or route.address.rpartition(":")[0]
@@ -146,14 +181,13 @@ class ChannelAttempt:
 
     def _open(self, anchor: TrustAnchor | None) -> None:
         api: Any = grpc if self._is_blocking else grpc.aio
-        self._anchor, target = anchor, self._route.target
+        self._anchor = anchor
         if self._tls is None:
-            self.channel = api.insecure_channel(target, list(self._options.items()))
+            self.channel = api.insecure_channel(self._target, list(self._options.items()))
             return
         self._options["grpc.ssl_target_name_override"] = anchor.server_name if anchor else self._name
         credentials = self._tls.channel_credentials(anchor.pem if anchor else "")
-        # The explicit scheme prevents a host named "unix" from being parsed as a scheme.
-        self.channel = api.secure_channel(f"dns:///{target}", credentials, list(self._options.items()))
+        self.channel = api.secure_channel(self._target, credentials, list(self._options.items()))
 
     def _start_fetch(self, verifier: ServerVerifier) -> None:
         def fetch_anchor() -> TrustAnchor:
@@ -184,6 +218,14 @@ class ChannelAttempt:
             return True
         return False if state == grpc.ChannelConnectivity.TRANSIENT_FAILURE.value[0] else None
 
+    async def wait(self) -> None:
+        """Waits until the channel has connected or failed. The channel must not be blocking."""
+        if self._fetch is not None:
+            await wait_for_thread(self._fetch)
+        while self.outcome() is None:
+            if (state := self.channel.get_state(try_to_connect=True)) not in _FINAL_STATES:
+                await self.channel.wait_for_state_change(state)
+
     async def failure(self) -> str:
         """Returns the reason why the connection failed. gRPC reports the reason only as the error of an RPC."""
         if self._fetch is not None and (fetch_error := self._fetch.exception()) is not None:
@@ -207,9 +249,9 @@ class ChannelAttempt:
         self._start_fetch(self._verifier)
         return True
 
-    def is_trusted(self) -> bool:
-        """Returns whether the connected server's CA is still trusted."""
-        return self._verifier is None or self._verifier.accepts(self._anchor)
+    def is_ready(self) -> bool:
+        """Returns whether gRPC still considers the channel connected, and the server's CA has not been superseded."""
+        return bool(self.outcome(connect=False)) and (self._verifier is None or self._verifier.accepts(self._anchor))
 
     async def close(self) -> None:
         """Closes the channel."""
@@ -221,11 +263,16 @@ class CertificateAttempt:
     """Fetches a server's DER certificate with an unverified TLS handshake. No application data is sent."""
 
     def __init__(self, route: Route, server_name: str | None, timeout_s: float) -> None:
+        self.started_s = time.monotonic()
         self.certificate = _run_in_thread(lambda: _fetch_chain(route, select_sni(route, server_name), timeout_s)[0])
 
     def outcome(self) -> bool | None:
         """Returns whether the certificate was fetched, or None if the handshake is still in progress."""
         return self.certificate.exception() is None if self.certificate.done() else None
+
+    async def wait(self) -> None:
+        """Waits until the handshake has ended."""
+        await wait_for_thread(self.certificate)
 
     async def failure(self) -> str:
         """Returns the reason why the handshake failed."""
@@ -261,6 +308,12 @@ def describe_connect_error(error: BaseException | None) -> str:
 async def maybe_await(value: Any) -> Any:
     """Awaits `value` if it is awaitable, so that callers can treat blocking and asynchronous calls alike."""
     return await value if inspect.isawaitable(value) else value
+
+
+async def wait_for_thread(future: Future[Any]) -> None:
+    """Waits until a thread has completed `future`, which keeps its result or error."""
+    with contextlib.suppress(Exception):
+        await asyncio.wrap_future(future)
 
 
 async def open_socket(route: Route) -> socket.socket:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar
@@ -22,21 +22,22 @@ import grpc.aio
 from souverix.dial.attempts import (
     CertificateAttempt,
     ChannelAttempt,
+    ChannelOwner,
     ConnectionAttempt,
     Options,
     Tls,
-    maybe_await,
     resolve,
+    wait_for_thread,
 )
 from souverix.dial.limits import CONNECT_TIMEOUT_S
 from souverix.dial.proxies import ProxyInvalid, find_proxy
 from souverix.dial.routes import ConnectionRace, Route, RouteHistory, is_usable_hint, routes_to
+from souverix.tasks import first_done
 
 T = TypeVar("T")
 
-#: Minimum and maximum interval in seconds for polling connection attempts. Polling works the same way for blocking
-#: channels, asyncio channels and threads. The interval is a tenth of the elapsed time, so it adds little latency to a
-#: handshake.
+#: Minimum and maximum interval in seconds at which a blocking dialer polls its attempts, because one thread cannot wait
+#: for several blocking channels. The interval is a tenth of the elapsed time.
 MIN_POLL_S = 0.001
 MAX_POLL_S = 0.2
 
@@ -61,7 +62,7 @@ class Unreachable(grpc.aio.AioRpcError):
 class Connection:
     """A connected channel. `handshake_s` is used to estimate the link speed (see `souverix.dial.limits`)."""
 
-    _attempt: ChannelAttempt
+    _attempt: ChannelOwner
     route: Route
     handshake_s: float
 
@@ -70,9 +71,17 @@ class Connection:
         """The `grpc.aio` channel, or a blocking `grpc` channel if the dialer is blocking."""
         return self._attempt.channel
 
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether a gap between contacts has interrupted the connection (see `souverix.dial.contacts`).
+
+        The server is then not at fault, so the caller should reconnect at once, without `Dialer.record_disconnect`.
+        """
+        return self._attempt.is_cut_off
+
     def is_ready(self) -> bool:
         """Returns whether gRPC still considers the channel connected, and the server's CA has not been superseded."""
-        return bool(self._attempt.outcome(connect=False)) and self._attempt.is_trusted()
+        return self._attempt.is_ready()
 
     async def __aenter__(self) -> Connection:
         return self
@@ -85,7 +94,9 @@ class Connection:
         await self._attempt.close()
 
 
-class _RunningAttempt(NamedTuple):
+class RunningAttempt(NamedTuple):
+    """An attempt in a connection race, and the monotonic time in seconds at which it joined."""
+
     attempt: ConnectionAttempt
     since_s: float
     #: The attempt's TLS configuration or type. An attempt that uses an outdated certificate must not be reused.
@@ -108,7 +119,7 @@ class Dialer:
         self._history = RouteHistory()
         #: Attempts that lost to a later attempt. They stay open: if the winner is a standby, a slower attempt may be
         #: talking to an overloaded leader, and a new attempt would restart that handshake.
-        self._overtaken_attempts: dict[Route, _RunningAttempt] = {}
+        self._overtaken_attempts: dict[Route, RunningAttempt] = {}
         self._lookups: dict[str, Future[list[str]]] = {}
         self._routes: list[Route] = []
         self._uses_tls = False
@@ -139,10 +150,10 @@ class Dialer:
             while not (outcome := attempt.outcome()):
                 if outcome is False and not await attempt.retry(cause := await attempt.failure()):
                     raise Unreachable({str(route): cause}, timed_out=False)
-                if time.monotonic() > start_s + timeout_s:
+                if time.monotonic() >= start_s + timeout_s:
                     causes = {str(route): f"timed out after {timeout_s:g} s"}
                     raise Unreachable(causes, timed_out=True)
-                await self._pause(start_s)
+                await self._wait([attempt], (), start_s, start_s + timeout_s)
         except BaseException:
             await attempt.close()
             raise
@@ -227,30 +238,37 @@ class Dialer:
         causes: dict[str, str] = {}
         lookups = self._start_lookups(addresses)
         running_attempts = await self._reuse_overtaken(addresses, purpose)
+        # A slow DNS lookup delays the other addresses no longer than a hanging connection would.
+        lookup_deadline_s = start_s + min(self._history.stagger_s, timeout_s / 4)
+
+        def list_attempts() -> list[ConnectionAttempt]:
+            return [running.attempt for running in running_attempts.values()]
+
         try:
-            while (now_s := time.monotonic()) < start_s + timeout_s:
-                is_resolved = all(lookup.done() for lookup in lookups.values())
+            while (now_s := time.monotonic()) < (deadline_s := self._extend(start_s + timeout_s, list_attempts())):
+                pending_lookups = {name: lookup for (name, _, _), lookup in lookups.items() if not lookup.done()}
                 routes = self._routes = self._collect_routes(lookups, uses_tls, causes)
                 for route, (attempt, since_s, _) in list(running_attempts.items()):
                     outcome = attempt.outcome()
                     if outcome:
-                        self._record_winner(route, running_attempts, now_s - since_s, since_s >= start_s)
+                        self._record_winner(route, running_attempts, now_s - attempt.started_s, since_s >= start_s)
                         return route, attempt
                     if outcome is False and not await attempt.retry(cause := await attempt.failure()):
                         causes[str(route)] = cause
                         await running_attempts.pop(route).attempt.close()
                         race.record_failure(route)
-                # A slow DNS lookup delays the other addresses no longer than a hanging connection would.
-                if is_resolved or now_s > start_s + min(self._history.stagger_s, timeout_s / 4):
+                timer_s = lookup_deadline_s
+                if now_s >= lookup_deadline_s or not any(map(self._must_wait_for_lookup, pending_lookups)):
                     start_times = {
                         route: pending_attempt.since_s for route, pending_attempt in running_attempts.items()
                     }
                     if (next_route := race.next_route(routes, start_times, now_s)) is not None:
-                        running_attempts[next_route] = _RunningAttempt(start_attempt(next_route), now_s, purpose)
+                        running_attempts[next_route] = RunningAttempt(start_attempt(next_route), now_s, purpose)
                         continue
-                    if is_resolved and not running_attempts:
+                    if not pending_lookups and not running_attempts:
                         raise Unreachable(causes, timed_out=False)
-                await self._pause(start_s)
+                    timer_s = race.next_timer_s(start_times, now_s)
+                await self._wait(list_attempts(), pending_lookups.values(), start_s, min(timer_s, deadline_s))
             unresolved_names = [name for (name, _, _), lookup in lookups.items() if not lookup.done()]
             for unresponsive_target in (*unresolved_names, *running_attempts):
                 causes[str(unresponsive_target)] = f"timed out after {timeout_s:g} s"
@@ -260,7 +278,7 @@ class Dialer:
                 await pending_attempt.attempt.close()
 
     def _record_winner(
-        self, route: Route, running: dict[Route, _RunningAttempt], elapsed_s: float, is_duration_accurate: bool
+        self, route: Route, running: dict[Route, RunningAttempt], elapsed_s: float, is_duration_accurate: bool
     ) -> None:
         """Removes the successful attempt from `running`, and saves slower attempts that started earlier for reuse."""
         for earlier_route in list(running):
@@ -271,7 +289,7 @@ class Dialer:
         del running[route]
         self._history.record_success(route, elapsed_s if is_duration_accurate else self._history.handshake_s)
 
-    async def _reuse_overtaken(self, addresses: Sequence[str], purpose: object) -> dict[Route, _RunningAttempt]:
+    async def _reuse_overtaken(self, addresses: Sequence[str], purpose: object) -> dict[Route, RunningAttempt]:
         """Returns the pending attempts from the previous connection race that may still succeed, and closes
         the rest.
         """
@@ -306,7 +324,7 @@ class Dialer:
         routes = []
         for (name, address, is_hinted), lookup in lookups.items():
             try:
-                routes += routes_to(address, lookup.result() if lookup.done() else (), is_hinted)
+                routes += routes_to(address, self._get_targets(name, lookup), is_hinted)
             except OSError as error:
                 causes[name] = f"DNS lookup failed: {error.strerror}"
             try:
@@ -316,9 +334,30 @@ class Dialer:
                 causes["proxy"] = str(error)
         return routes
 
-    async def _pause(self, start_s: float) -> None:
-        pause_s = min(max((time.monotonic() - start_s) / 10, MIN_POLL_S), MAX_POLL_S)
-        await maybe_await((time.sleep if self._is_blocking else asyncio.sleep)(pause_s))
+    async def _wait(
+        self, attempts: Iterable[ConnectionAttempt], lookups: Iterable[Future[Any]], start_s: float, until_s: float
+    ) -> None:
+        """Waits until an attempt or lookup has ended, or until the time `until_s`. May return early."""
+        now_s = time.monotonic()
+        if self._is_blocking:
+            time.sleep(min(max((now_s - start_s) / 10, MIN_POLL_S), MAX_POLL_S))  # noqa: ASYNC251 no event loop
+            return
+        timer = asyncio.sleep(max(until_s - now_s, MIN_POLL_S))
+        await first_done(timer, *(attempt.wait() for attempt in attempts), *map(wait_for_thread, lookups))
+
+    # `ContactDialer` overrides these methods.
+
+    def _extend(self, deadline_s: float, attempts: Iterable[ConnectionAttempt]) -> float:
+        """Returns when a race with the running `attempts` times out, given the caller's deadline."""
+        return deadline_s
+
+    def _must_wait_for_lookup(self, name: str) -> bool:
+        """Returns whether attempts wait for the pending lookup of `name`."""
+        return True
+
+    def _get_targets(self, name: str, lookup: Future[list[str]]) -> Sequence[str]:
+        """Returns the IP addresses known so far for `name`. Raises `OSError` if the lookup has failed."""
+        return lookup.result() if lookup.done() else ()
 
 
 def run_blocking(coroutine: Awaitable[T]) -> T:

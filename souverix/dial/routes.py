@@ -236,6 +236,13 @@ class ConnectionRace:
         self._tried_routes[route] = None
         self._has_failure = True
 
+    def next_timer_s(self, attempt_start_times: Mapping[Route, float], now_s: float) -> float:
+        """Returns when `next_route` must be called again, unless an attempt fails or a route appears before then."""
+        times_s = [start_s + OTHER_TRANSPORT_DELAY_S for start_s in attempt_start_times.values()]
+        if self._next_s is not None:
+            times_s.append(self._next_s)
+        return min((time_s for time_s in times_s if time_s > now_s), default=math.inf)
+
     def next_route(
         self, routes: Sequence[Route], attempt_start_times: Mapping[Route, float], now_s: float
     ) -> Route | None:

@@ -198,7 +198,7 @@ def create_host_agent(
         Clock(),
         RANDOM_SOURCE,
         describe_all,
-        new_dialler(certificate),
+        new_dialler(certificate, is_opportunistic=settings.opportunistic),
         telemetry,
         certificate.current if certificate else None,
         DeltaFetcher(uplink.fetch, uplink.find_delta).fetch,

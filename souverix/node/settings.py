@@ -167,6 +167,9 @@ class Settings:
     connect_interval_s: Annotated[
         float, Rule("0, or from 1 to 2592000", lambda value: value == 0 or 1 <= value <= 2_592_000)
     ] = 0.0
+    #: Whether the link is up for only seconds at a time (docs/deploy/nodes.md). If set, the agent attempts a connection
+    #: every two seconds while packets are dropped. Not supported for relays.
+    opportunistic: bool = False
     #: Heartbeat interval, if the controller does not set one.
     heartbeat_s: _Interval = DEFAULT_HEARTBEAT_S
     #: Interval for checking the node for changes to report. Applied configuration is reported immediately.
@@ -238,6 +241,8 @@ def load_settings(file: Path | None, command_line: Mapping[str, Any], *required:
         )
     if settings.listen and settings.connect_interval_s:
         raise SettingsInvalid("connect_interval_s is not supported for relays, which must stay connected")
+    if settings.listen and settings.opportunistic:
+        raise SettingsInvalid("opportunistic is not supported for relays; use an opportunistic zone at this site")
     if settings.enrollment_listen and not (settings.enrollment and settings.tls):
         raise SettingsInvalid(
             "enrollment_listen requires TLS and the controller's enrollment addresses; set --tls and --enrollment"

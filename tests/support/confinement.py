@@ -13,8 +13,9 @@ from typing import Any, NoReturn
 import grpc
 import pytest
 
-from souverix.dial import attempts
+from souverix.dial import attempts, contacts
 from tests.support.fakes import memory_channel, memory_tls
+from tests.support.fakes.memory_socket import MemorySocket
 from tools.lab import layout as local_layout
 from tools.lab import processes as local_processes
 
@@ -77,6 +78,7 @@ def use_memory_grpc(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(grpc, "dynamic_ssl_server_credentials", memory_tls.ServerCredentials)
     patch.setattr(attempts, "_run_in_thread", _run_inline)
     patch.setattr(attempts, "_fetch_chain", lambda route, *_: memory_channel.served_chain(route.target))
+    patch.setattr(contacts, "ForwardedSocket", MemorySocket)
 
 
 @contextmanager

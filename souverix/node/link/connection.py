@@ -16,6 +16,7 @@ import grpc
 import grpc.aio
 
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
+from souverix.dial.contacts import ContactDialer
 from souverix.dial.dialer import Connection as Connected
 from souverix.dial.dialer import Dialer, Unreachable
 from souverix.node.clock import Clock, wait_for_any
@@ -68,18 +69,29 @@ Dialler = Callable[[DialPlan], AbstractAsyncContextManager[LinkCall]]
 """Opens a stream to one of the addresses that the dial plan currently allows."""
 
 
-def new_dialler(certificate: AgentCertificate | None) -> Dialler:
+def new_dialler(certificate: AgentCertificate | None, *, is_opportunistic: bool = False) -> Dialler:
     """Returns a dialler that opens each stream on a new mTLS connection, or in plaintext if there is no certificate.
 
-    A stream is cancelled as soon as the server has accepted a renewed certificate on a separate connection.
+    A stream is cancelled as soon as the server has accepted a renewed certificate on a separate connection. An
+    opportunistic dialler uses short contacts (see `souverix.dial.contacts`).
     """
-    dialer = Dialer(CHANNEL_OPTIONS)
+    current_plan: DialPlan
     has_failed = False
+
+    def get_heartbeat_s() -> float:
+        return current_plan.heartbeat_s
+
+    dialer = ContactDialer(get_heartbeat_s, CHANNEL_OPTIONS) if is_opportunistic else Dialer(CHANNEL_OPTIONS)
 
     async def connect(addresses: Sequence[str], tls: ClientTls | None) -> Connected:
         nonlocal has_failed
         if has_failed and tls and tls.tpm_keys:
-            await _check_server_and_tpm(tls.tpm_keys, addresses, tls.server_name)
+            # gRPC leaks memory for every channel that uses a TPM key, and retries during an outage would create
+            # thousands. These checks create no channel. An opportunistic dialer creates none until a server responds.
+            if not is_opportunistic:
+                async with Dialer() as plain_dialer:
+                    await plain_dialer.fetch_certificate(addresses, tls.server_name)
+            await _check_tpm(tls.tpm_keys)
         has_failed = True
         connection = await dialer.open(addresses, tls)
         has_failed = False
@@ -87,6 +99,8 @@ def new_dialler(certificate: AgentCertificate | None) -> Dialler:
 
     @asynccontextmanager
     async def dial(plan: DialPlan) -> AsyncIterator[LinkCall]:
+        nonlocal current_plan
+        current_plan = plan
         tls = certificate.agent_tls() if certificate else None
         leader_watch = LeaderWatch(dialer, tls, open_stream, plan.random_source)
         call = DialledCall(plan, dialer, connect(plan.next().addresses, tls), open_stream, leader_watch)
@@ -112,14 +126,8 @@ def new_dialler(certificate: AgentCertificate | None) -> Dialler:
     return dial
 
 
-async def _check_server_and_tpm(keys: NodeKeys, addresses: Sequence[str], server_name: str | None) -> None:
-    """Raises `Unreachable` unless a server responds and the TPM keys work.
-
-    This check creates no gRPC channel. gRPC leaks memory for every channel that uses a TPM key, and retries during an
-    outage would create thousands.
-    """
-    async with Dialer() as dialer:
-        await dialer.fetch_certificate(addresses, server_name)
+async def _check_tpm(keys: NodeKeys) -> None:
+    """Raises `Unreachable` unless the TPM keys work."""
     try:
         await keys.tpm.run(keys.check)
     except TpmError as error:

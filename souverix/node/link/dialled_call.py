@@ -12,7 +12,8 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from souverix.dial.dialer import Connection, Dialer
+from souverix.dial.contacts import CUT_OFF, ContactDialer
+from souverix.dial.dialer import Connection, Dialer, Unreachable
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.leader_watch import LeaderWatch
 from souverix.tasks import first_done
@@ -50,15 +51,18 @@ class DialledCall:
 
     async def read(self) -> Any:
         """Returns the next frame or grpc.aio.EOF. Raises grpc.aio.AioRpcError."""
-        if self._call is None:
-            await self.wait_connected()
-        if self.is_welcomed or self._is_rejected:
-            return await self._call.read()
+        connection = self.connection or await self.wait_connected()
+        is_handshake = not (self.is_welcomed or self._is_rejected)
         try:
-            frame = await self._read_handshake_frame()
-        except grpc.aio.AioRpcError:
-            self._record_rejection()
+            frame = await (self._read_handshake_frame() if is_handshake else self._call.read())
+        except grpc.aio.AioRpcError as error:
+            if connection.is_cut_off:
+                raise Unreachable({str(connection.route): CUT_OFF}, timed_out=True) from error
+            if is_handshake:
+                self._record_rejection()
             raise
+        if not is_handshake:
+            return frame
         if frame is grpc.aio.EOF:
             self._record_rejection()
         elif frame.HasField("goodbye"):
@@ -87,10 +91,18 @@ class DialledCall:
     async def close(self) -> None:
         """Cancels the call and waits for the connection attempt to finish. The caller must close the connection."""
         self.cancel()
-        await asyncio.gather(self._open_task, return_exceptions=True)
+        (outcome,) = await asyncio.gather(self._open_task, return_exceptions=True)
+        if self._is_between_contacts(outcome):
+            self._plan.pause_until(0.0)
         keeps_route, self._plan.keeps_route = self._plan.keeps_route, False
         if self.connection is not None and not (self._is_rejected or keeps_route):
             self._dialer.record_disconnect(self.connection.route)
+
+    def _is_between_contacts(self, outcome: Connection | BaseException) -> bool:
+        """Returns whether an opportunistic link is dropping packets. A backoff could then miss the next contact."""
+        if isinstance(outcome, Unreachable):
+            return outcome.timed_out and isinstance(self._dialer, ContactDialer)
+        return not isinstance(outcome, BaseException) and outcome.is_cut_off
 
     async def _open(self, pending_connection: Awaitable[Connection], start_call: Callable[[Any], Any]) -> Connection:
         connection = self.connection = await pending_connection

@@ -61,6 +61,8 @@ class DialPlan:
         self.has_other_route = False
         #: Whether the current stream was closed deliberately, so that the next stream uses the same route.
         self.keeps_route = False
+        #: The heartbeat interval of the last link in seconds, and thus how often the server sends a response.
+        self.heartbeat_s = 0.0
         self._failed_rounds = 0
         self._pause_until_s = 0.0
         self._spread_s = 0.0

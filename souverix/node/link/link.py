@@ -130,7 +130,7 @@ class Link:
         self._dialled_at_s = self._linked_at_s = 0.0
         self._idle_deadline_s = 0.0
         self._silence_limit_s = DEFAULT_SILENCE_LIMIT_S
-        self._heartbeat_s = heartbeat_s
+        self._heartbeat_s = plan.heartbeat_s = heartbeat_s
         self._heartbeat_at_s = 0.0
         #: When the controller must next confirm the link, and the nonce that it must echo.
         self._confirm_at_s = 0.0
@@ -335,7 +335,7 @@ class Link:
             heartbeat_s = to_seconds(timing.heartbeat_interval)
         self._silence_limit_s = min(max(limit_s, MIN_SILENCE_LIMIT_S), MAX_SILENCE_LIMIT_S)
         heartbeat_s = min(heartbeat_s, self._silence_limit_s * MAX_HEARTBEAT_FRACTION)
-        self._heartbeat_s = max(heartbeat_s, MIN_HEARTBEAT_S)
+        self._heartbeat_s = self._plan.heartbeat_s = max(heartbeat_s, MIN_HEARTBEAT_S)
         self._heartbeat_at_s = now_s
 
     def _on_confirmed(self, now_s: float) -> None:

@@ -11,8 +11,9 @@ import asyncio
 import contextlib
 import contextvars
 import itertools
+import time
 import weakref
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Generator, Iterable, Sequence
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, NoReturn
@@ -39,6 +40,9 @@ class Machine:
     calls: dict[Context, Machine] = field(default_factory=dict, init=False, repr=False)
     #: Hijacked addresses, each with the address at which this machine's new calls arrive instead.
     routes: dict[str, str] = field(default_factory=dict, init=False, repr=False)
+    #: Whether the machine's uplink is dropping packets, and the monotonic times at which it began to.
+    is_in_gap: bool = field(default=False, init=False, repr=False)
+    gap_starts_s: list[float] = field(default_factory=list, init=False, repr=False)
 
     def disconnect(self, other: Machine) -> None:
         """Resets the calls between two machines, and rejects new connections in both directions."""
@@ -56,6 +60,15 @@ class Machine:
         """Silently drops all further responses on this machine's open calls. Their requests still arrive."""
         for call in self.calls:
             call.drops_responses = True
+
+    @contextlib.contextmanager
+    def gap(self) -> Iterator[None]:
+        """Silences the open calls for good, and lets no `MemorySocket` of this machine connect during the block."""
+        self.drop_responses()
+        self.gap_starts_s.append(time.monotonic())
+        self.is_in_gap = True
+        yield
+        self.is_in_gap = False
 
 
 #: The machine on which the current task runs. None: the test itself, which reaches every machine.
@@ -288,6 +301,12 @@ def _listener_at(address: str, caller: Machine | None) -> tuple[MemoryServer, Se
     if caller is not None and server.machine in caller.unreachable:
         raise ConnectionError("No route to host")
     return server, server.listeners[address]
+
+
+def resolve_listener(address: str, caller: Machine) -> str:
+    """Returns the address at which the caller's connections to `address` arrive. Raises `ConnectionError`."""
+    _listener_at(address, caller)
+    return _route(address, caller)
 
 
 def served_chain(address: str) -> list[bytes]:
