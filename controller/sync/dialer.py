@@ -55,8 +55,8 @@ _log = logging.getLogger(__name__)
 #: The reconnect backoff is reset after a session that lasted longer than this.
 STABLE_AFTER_S = 10.0
 
-#: Maximum backoff delay in periodic or opportunistic mode.
-MAX_PROBE_INTERVAL_S = 15.0
+#: The backoff in periodic and opportunistic mode. Its maximum also limits the delay that the parent can request.
+INTERMITTENT_BACKOFF = Backoff(maximum_ms=15_000)
 
 #: Maximum gRPC message size: one frame of merged event batches and its envelope, plus headroom.
 MAX_MESSAGE_BYTES = 4 * 1024 * 1024
@@ -95,7 +95,6 @@ class ParentDialer:
         self._links = links
         self._parent = parent
         self._addresses = links.parent_addresses
-        self._backoff = Backoff()
         self._dial_now = asyncio.Event()
         self._dialer = dial.Dialer(CHANNEL_OPTIONS)
         self._contact_dialer = ContactDialer(lambda: HEARTBEAT_MS / 1000, CHANNEL_OPTIONS)
@@ -173,10 +172,8 @@ class ParentDialer:
                 continue
             if result.duration_s > STABLE_AFTER_S:
                 attempt = 0
-            delay_ms = result.retry_after_ms or self._backoff.delay_ms(attempt, random.random())  # noqa: S311 jitter
+            delay_ms = _compute_retry_delay_ms(strategy, attempt, result.retry_after_ms)
             attempt += 1
-            if strategy.mode in (authority_pb2.SYNC_MODE_OPPORTUNISTIC, authority_pb2.SYNC_MODE_PERIODIC):
-                delay_ms = min(delay_ms, int(MAX_PROBE_INTERVAL_S * 1000))
             self._links.record_failed_attempt(self._parent.controller, result.message, wall_ms() + delay_ms)
             await self._sleep_until_next_attempt(delay_ms / 1000)
 
@@ -384,6 +381,14 @@ class _SessionEnd:
     should_try_next_replica: bool
     #: True if an opportunistic link is dropping packets. A backoff could then miss the next contact.
     is_between_contacts: bool
+
+
+def _compute_retry_delay_ms(strategy: EffectiveSyncStrategy, attempt: int, retry_after_ms: int) -> int:
+    """Returns the delay after a failed attempt. `retry_after_ms` is the delay that the parent requested, or 0."""
+    jitter = random.random()  # noqa: S311 jitter
+    if strategy.mode in (authority_pb2.SYNC_MODE_OPPORTUNISTIC, authority_pb2.SYNC_MODE_PERIODIC):
+        return min(retry_after_ms, INTERMITTENT_BACKOFF.maximum_ms) or INTERMITTENT_BACKOFF.delay_ms(attempt, jitter)
+    return retry_after_ms or Backoff().delay_ms(attempt, jitter)
 
 
 async def _close_other_attempts(dialer: dial.Dialer, driver: SessionDriver) -> None:

@@ -136,7 +136,7 @@ class Agent:
         self._identity = AgentIdentity(database, node)
         self._backlog = Backlog(database, self._identity)
         self._ledger = Ledger(database, node)
-        plan = plan or DialPlan(settings.controllers, random_source)
+        plan = plan or DialPlan(settings.controllers, random_source, settings.opportunistic)
         self._link = Link(plan, self._identity.fence, settings.heartbeat_s)
         self._link_watch = LinkWatch(self._link, clock.monotonic_s())
         self._connection = LinkConnection(

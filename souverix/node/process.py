@@ -73,7 +73,7 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
         if settings.tls is not None:
             certificate = load_agent_certificate(settings.tls, node, AGENT_KINDS)
         address_book = AddressBook(replace(settings, node=node))
-        plan = DialPlan(address_book.controllers, RANDOM_SOURCE)
+        plan = DialPlan(address_book.controllers, RANDOM_SOURCE, settings.opportunistic)
         telemetry = start_telemetry(settings.telemetry, node, state.path)
         try:
             agent = create_host_agent(
@@ -198,7 +198,7 @@ def create_host_agent(
         Clock(),
         RANDOM_SOURCE,
         describe_all,
-        new_dialler(certificate, is_opportunistic=settings.opportunistic),
+        new_dialler(certificate),
         telemetry,
         certificate.current if certificate else None,
         DeltaFetcher(uplink.fetch, uplink.find_delta).fetch,

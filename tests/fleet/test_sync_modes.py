@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import time
 from datetime import timedelta
+from itertools import pairwise
 from typing import Any
 
 import pytest
 
+from souverix.dial.contacts import CUT_OFF
 from souverix.v1 import controller_pb2
 from souverix.v1.connectivity_pb2 import SyncBacklog
 from souverix.v1.controller_pb2 import PEER_STATE_DISCONNECTED, PEER_STATE_LIVE, PEER_STATE_SCHEDULED
@@ -81,6 +83,50 @@ def test_an_opportunistic_zone_syncs_whenever_it_has_a_link(fleet: Fleet) -> Non
     fleet.advance(seconds=3)
     assert policy_versions(zone, "global") == {"later": "v1"}
     assert only_peer(zone).state == PEER_STATE_LIVE
+
+
+@pytest.mark.parametrize("gap_s", [11, 37, 61.5, 200])
+def test_an_opportunistic_zone_reconnects_within_two_seconds_of_a_silent_gap(fleet: Fleet, gap_s: float) -> None:
+    """The session is still open after the shortest gap. After the longer ones, attempts have timed out as well."""
+    zone = add_zone(fleet, "--sync=opportunistic")
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    for number in range(3):
+        with zone.gap():
+            create_policy(fleet.root, f"global/p{number}")
+            fleet.advance(seconds=gap_s)
+        assert len(policy_versions(zone, "global")) == number
+        fleet.advance(seconds=2.1)
+        assert len(policy_versions(zone, "global")) == number + 1
+
+
+def test_an_opportunistic_zone_reports_a_gap_and_backs_off_from_a_parent_that_refuses(fleet: Fleet) -> None:
+    zone = add_zone(fleet, "--sync=opportunistic")
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    with zone.gap():
+        fleet.advance(seconds=30)
+        assert only_peer(zone).last_error == CUT_OFF
+        fleet.root.stop()
+    fleet.advance(seconds=60)
+
+    attempt_times_ms = set()
+    for _ in range(60):
+        fleet.advance(seconds=1)
+        attempt_times_ms.add(only_peer(zone).next_attempt_time.ToMilliseconds())
+    delays_ms = [later - earlier for earlier, later in pairwise(sorted(attempt_times_ms))]
+    assert "Connection refused" in only_peer(zone).last_error
+    assert len(set(delays_ms)) >= 3
+    assert all(7_500 <= delay_ms <= 15_000 for delay_ms in delays_ms)
+
+
+@pytest.mark.parametrize("gap_s", [11, 61.5, 200])
+def test_an_opportunistic_agent_reconnects_within_two_seconds_of_a_silent_gap(fleet: Fleet, gap_s: float) -> None:
+    node = fleet.add_node("tram", settings={"opportunistic": True})
+    for _ in range(3):
+        with node.gap():
+            fleet.advance(seconds=gap_s)
+        link_count = node.log.count("linked")
+        fleet.advance(seconds=2.1)
+        assert node.log.count("linked") == link_count + 1
 
 
 def test_a_manual_zone_syncs_only_on_request(fleet: Fleet) -> None:

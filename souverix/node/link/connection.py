@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
+from functools import cache
 from typing import TYPE_CHECKING, Any, Protocol
 
 import grpc
@@ -69,41 +70,39 @@ Dialler = Callable[[DialPlan], AbstractAsyncContextManager[LinkCall]]
 """Opens a stream to one of the addresses that the dial plan currently allows."""
 
 
-def new_dialler(certificate: AgentCertificate | None, *, is_opportunistic: bool = False) -> Dialler:
+def new_dialler(certificate: AgentCertificate | None) -> Dialler:
     """Returns a dialler that opens each stream on a new mTLS connection, or in plaintext if there is no certificate.
 
-    A stream is cancelled as soon as the server has accepted a renewed certificate on a separate connection. An
-    opportunistic dialler uses short contacts (see `souverix.dial.contacts`).
+    A stream is cancelled as soon as the server has accepted a renewed certificate on a separate connection.
     """
-    current_plan: DialPlan
     has_failed = False
 
-    def get_heartbeat_s() -> float:
-        return current_plan.heartbeat_s
+    @cache
+    def get_dialer(plan: DialPlan) -> Dialer:
+        if plan.is_opportunistic:
+            return ContactDialer(lambda: plan.heartbeat_s, CHANNEL_OPTIONS)
+        return Dialer(CHANNEL_OPTIONS)
 
-    dialer = ContactDialer(get_heartbeat_s, CHANNEL_OPTIONS) if is_opportunistic else Dialer(CHANNEL_OPTIONS)
-
-    async def connect(addresses: Sequence[str], tls: ClientTls | None) -> Connected:
+    async def connect(plan: DialPlan, addresses: Sequence[str], tls: ClientTls | None) -> Connected:
         nonlocal has_failed
         if has_failed and tls and tls.tpm_keys:
             # gRPC leaks memory for every channel that uses a TPM key, and retries during an outage would create
             # thousands. These checks create no channel. An opportunistic dialer creates none until a server responds.
-            if not is_opportunistic:
+            if not plan.is_opportunistic:
                 async with Dialer() as plain_dialer:
                     await plain_dialer.fetch_certificate(addresses, tls.server_name)
             await _check_tpm(tls.tpm_keys)
         has_failed = True
-        connection = await dialer.open(addresses, tls)
+        connection = await get_dialer(plan).open(addresses, tls)
         has_failed = False
         return connection
 
     @asynccontextmanager
     async def dial(plan: DialPlan) -> AsyncIterator[LinkCall]:
-        nonlocal current_plan
-        current_plan = plan
+        dialer = get_dialer(plan)
         tls = certificate.agent_tls() if certificate else None
         leader_watch = LeaderWatch(dialer, tls, open_stream, plan.random_source)
-        call = DialledCall(plan, dialer, connect(plan.next().addresses, tls), open_stream, leader_watch)
+        call = DialledCall(plan, dialer, connect(plan, plan.next().addresses, tls), open_stream, leader_watch)
 
         async def cancel_on_renewal() -> None:
             if certificate and tls:

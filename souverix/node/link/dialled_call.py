@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from souverix.dial.contacts import CUT_OFF, ContactDialer
+from souverix.dial.contacts import CUT_OFF
 from souverix.dial.dialer import Connection, Dialer, Unreachable
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.leader_watch import LeaderWatch
@@ -92,17 +92,12 @@ class DialledCall:
         """Cancels the call and waits for the connection attempt to finish. The caller must close the connection."""
         self.cancel()
         (outcome,) = await asyncio.gather(self._open_task, return_exceptions=True)
-        if self._is_between_contacts(outcome):
-            self._plan.pause_until(0.0)
+        has_timed_out = isinstance(outcome, Unreachable) and outcome.timed_out
+        if has_timed_out or (self.connection is not None and self.connection.is_cut_off):
+            self._plan.record_silence()
         keeps_route, self._plan.keeps_route = self._plan.keeps_route, False
         if self.connection is not None and not (self._is_rejected or keeps_route):
             self._dialer.record_disconnect(self.connection.route)
-
-    def _is_between_contacts(self, outcome: Connection | BaseException) -> bool:
-        """Returns whether an opportunistic link is dropping packets. A backoff could then miss the next contact."""
-        if isinstance(outcome, Unreachable):
-            return outcome.timed_out and isinstance(self._dialer, ContactDialer)
-        return not isinstance(outcome, BaseException) and outcome.is_cut_off
 
     async def _open(self, pending_connection: Awaitable[Connection], start_call: Callable[[Any], Any]) -> Connection:
         connection = self.connection = await pending_connection

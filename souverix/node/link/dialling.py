@@ -48,10 +48,14 @@ class NextDial:
 
 
 class DialPlan:
-    """The backoff state for one node's controller addresses. The caller may modify the address list in place."""
+    """The backoff state for one node's controller addresses. The caller may modify the address list in place.
 
-    def __init__(self, addresses: Sequence[str], random_source: RandomSource) -> None:
+    An opportunistic node backs off only from a server that responds (see `souverix.dial.contacts`).
+    """
+
+    def __init__(self, addresses: Sequence[str], random_source: RandomSource, is_opportunistic: bool = False) -> None:
         self.addresses = addresses
+        self.is_opportunistic = is_opportunistic
         self.random_source = random_source
         #: The address of the current connection, or the first candidate address while connecting.
         self.address = ""
@@ -113,6 +117,12 @@ class DialPlan:
                 if until_s > now_s
             }
             self._blocked_until_s[address] = now_s + requested_s * (1 + RETRY_AFTER_JITTER * self.random_source())
+
+    def record_silence(self) -> None:
+        """Records that the last link or attempt ended because nothing arrived. Call it after `record_close`."""
+        if self.is_opportunistic:
+            # The contact has probably ended, and a backoff could miss the next one.
+            self.pause_until(0.0)
 
     def pause_until(self, time_s: float) -> None:
         """Resets the backoff and schedules the next dial for `time_s`, over the current route."""

@@ -194,7 +194,9 @@ class Link:
             return []
         if self.state is LinkState.CUSTODY:
             return self.close_stream(LinkTrigger.SILENCE, "the relay is not connected to its controller", now_s)
-        return self.close_stream(LinkTrigger.SILENCE, "timed out waiting for the controller", now_s)
+        effects = self.close_stream(LinkTrigger.SILENCE, "timed out waiting for the controller", now_s)
+        self._plan.record_silence()
+        return effects
 
     def receive(self, frame: nodelink_pb2.ConnectResponse, now_s: float) -> list[Effect]:
         """Processes a frame verified by `souverix.node.link.authentication`, and returns its effects in order.

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import threading
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import grpc
@@ -15,7 +17,9 @@ import pytest
 
 from souverix.dial import attempts, routes
 from souverix.dial.attempts import open_socket
+from souverix.dial.contacts import ContactDialer
 from souverix.dial.dialer import Dialer, Unreachable, run_blocking
+from souverix.dial.forwarding import ForwardedSocket
 from souverix.dial.proxies import Proxy
 from souverix.dial.routes import Route
 from souverix.trust.certificates import to_der
@@ -70,15 +74,23 @@ async def hub(certificate_tree: CertificateTree, monkeypatch: pytest.MonkeyPatch
     await server.stop(0)
 
 
+NewDialer = Callable[..., Dialer]
+
+
+@pytest.fixture(params=[Dialer, partial(ContactDialer, lambda: 5.0)], ids=["continuous", "opportunistic"])
+def new_dialer(request: pytest.FixtureRequest) -> Any:
+    return request.param
+
+
 async def target_of(dialer: Dialer, hub: Hub, *addresses: str) -> routes.Route:
     async with await dialer.open(addresses, hub.tls) as connection:
         assert connection.is_ready()
         return connection.route
 
 
-async def test_every_resolved_address_is_tried_and_dns_is_queried_again(hub: Hub) -> None:
+async def test_every_resolved_address_is_tried_and_dns_is_queried_again(hub: Hub, new_dialer: NewDialer) -> None:
     name = hub.at("hub.example")
-    async with Dialer(environment={}) as dialer:
+    async with new_dialer(environment={}) as dialer:
         with pytest.raises(Unreachable, match="DNS lookup failed"):
             await dialer.open([name], hub.tls)
         hub.names["hub.example"] = ["127.0.0.9", "127.0.0.2", "127.0.0.3"]
@@ -90,13 +102,13 @@ async def test_every_resolved_address_is_tried_and_dns_is_queried_again(hub: Hub
 
 
 async def test_leader_hint_is_followed_with_server_name_verification(
-    hub: Hub, certificate_tree: CertificateTree
+    hub: Hub, new_dialer: NewDialer, certificate_tree: CertificateTree
 ) -> None:
     stranger = grpc.aio.server()
     credentials = ReloadedCredentials(certificate_tree.controller("region-a"))
     port = stranger.add_secure_port("127.0.0.1:0", ListenerTls(credentials).credentials())
     await stranger.start()
-    async with Dialer(environment={}) as dialer:
+    async with new_dialer(environment={}) as dialer:
         standby = await target_of(dialer, hub, hub.at("127.0.0.2"))
         assert dialer.record_rejection(standby, f"127.0.0.1:{port}")
         with pytest.raises(Unreachable, match=f"127.0.0.1:{port}"):
@@ -106,8 +118,8 @@ async def test_leader_hint_is_followed_with_server_name_verification(
     await stranger.stop(0)
 
 
-async def test_hint_cannot_add_an_address_when_several_are_configured(hub: Hub) -> None:
-    async with TcpProxy("127.0.0.3", hub.port) as tunnel, Dialer(environment={}) as dialer:
+async def test_hint_cannot_add_an_address_when_several_are_configured(hub: Hub, new_dialer: NewDialer) -> None:
+    async with TcpProxy("127.0.0.3", hub.port) as tunnel, new_dialer(environment={}) as dialer:
         tunnel.cut()
         addresses = (tunnel.endpoint, hub.at("127.0.0.2"))
         for _ in range(3):
@@ -116,8 +128,10 @@ async def test_hint_cannot_add_an_address_when_several_are_configured(hub: Hub) 
             dialer.record_rejection(standby, hub.at("127.0.0.3"))
 
 
-async def test_slow_leader_gets_one_handshake_even_if_its_standby_responds_first(hub: Hub) -> None:
-    async with TcpProxy("127.0.0.3", hub.port) as leader, Dialer(environment={}) as dialer:
+async def test_slow_leader_gets_one_handshake_even_if_its_standby_responds_first(
+    hub: Hub, new_dialer: NewDialer
+) -> None:
+    async with TcpProxy("127.0.0.3", hub.port) as leader, new_dialer(environment={}) as dialer:
         leader.stall()
         addresses = (leader.endpoint, hub.at("127.0.0.2"))
         for _ in range(3):
@@ -153,36 +167,38 @@ async def test_unresponsive_address_is_reported_on_timeout(hub: Hub) -> None:
         await until(lambda: not silent.connections, "the attempt to be closed")
 
 
-async def test_hostname_resolvable_only_by_the_proxy_is_reachable(hub: Hub) -> None:
+async def test_hostname_resolvable_only_by_the_proxy_is_reachable(hub: Hub, new_dialer: NewDialer) -> None:
     with HttpProxy({"hub.example": "127.0.0.2"}, "site:p@ss") as proxy:
-        dialer = Dialer(environment={"https_proxy": f"http://site:p%40ss@{proxy.endpoint}"})
+        dialer = new_dialer(environment={"https_proxy": f"http://site:p%40ss@{proxy.endpoint}"})
         route = await target_of(dialer, hub, hub.at("hub.example"))
         assert await dialer.fetch_certificate([route.address], None) == (route, hub.certificate)
         assert proxy.asked == [route.address] * 2
 
 
-async def test_working_direct_route_is_retained_and_plaintext_is_never_proxied(hub: Hub) -> None:
+async def test_working_direct_route_is_retained_and_plaintext_is_never_proxied(hub: Hub, new_dialer: NewDialer) -> None:
     with HttpProxy({}) as proxy:
-        dialer = Dialer(environment={"https_proxy": proxy.endpoint})
+        dialer = new_dialer(environment={"https_proxy": proxy.endpoint})
         assert (await target_of(dialer, hub, hub.at("127.0.0.2"))).proxy is None
         with pytest.raises(Unreachable):
             await dialer.open([hub.at("127.0.0.9")], None)
         assert proxy.asked == []
 
 
-async def test_connection_refused_error_is_concise(hub: Hub) -> None:
+async def test_connection_refused_error_is_concise(hub: Hub, new_dialer: NewDialer) -> None:
     address = hub.at("127.0.0.9")
     with pytest.raises(Unreachable, match=f"^{address}: (connect: )?Connection refused"):
-        await Dialer(environment={}).open([address], hub.tls)
+        await new_dialer(environment={}).open([address], hub.tls)
 
 
 @pytest.mark.parametrize(
     ("password", "advice"),
     [("secret-2", "407; set valid credentials"), ("secret-1", "403; configure the proxy to allow CONNECT")],
 )
-async def test_proxy_rejection_is_reported_without_the_password(hub: Hub, password: str, advice: str) -> None:
+async def test_proxy_rejection_is_reported_without_the_password(
+    hub: Hub, new_dialer: NewDialer, password: str, advice: str
+) -> None:
     with HttpProxy({}, "site:secret-1") as proxy:
-        dialer = Dialer(environment={"https_proxy": f"http://site:{password}@{proxy.endpoint}"})
+        dialer = new_dialer(environment={"https_proxy": f"http://site:{password}@{proxy.endpoint}"})
         addresses = [hub.at("hub.example")]
         for dial in (dialer.open(addresses, hub.tls), dialer.fetch_certificate(addresses, None)):
             with pytest.raises(Unreachable, match=f"via proxy {proxy.endpoint}.*{advice}") as error:
@@ -219,15 +235,41 @@ async def test_abandoned_socket_is_closed(monkeypatch: pytest.MonkeyPatch) -> No
     await until(lambda: late.fileno() == -1, "the socket to be closed")
 
 
-async def test_expired_client_or_server_certificate_is_reported(hub: Hub, certificate_tree: CertificateTree) -> None:
+async def test_expired_client_or_server_certificate_is_reported(
+    hub: Hub, new_dialer: NewDialer, certificate_tree: CertificateTree
+) -> None:
     then = certificate_tree.made_at - timedelta(minutes=4)
     expired = certificate_tree.leaf(ZONE, Kind.CONTROLLER, "c", at=then, lifetime=timedelta(minutes=1))
     with pytest.raises(Unreachable, match="the client certificate expired at"):
-        await Dialer().open([hub.at("127.0.0.2")], ClientTls.from_credentials(expired.read(), hub.tls.server_name))
+        await new_dialer().open([hub.at("127.0.0.2")], ClientTls.from_credentials(expired.read(), hub.tls.server_name))
     server = grpc.aio.server()
     credentials = ListenerTls(ReloadedCredentials(expired)).credentials()
     port = server.add_secure_port("127.0.0.1:0", credentials)
     await server.start()
     with pytest.raises(Unreachable, match="the server certificate has expired according to the local clock"):
-        await Dialer().open([f"127.0.0.1:{port}"], hub.tls)
+        await new_dialer().open([f"127.0.0.1:{port}"], hub.tls)
     await server.stop(0)
+
+
+async def test_forwarded_socket_serves_no_other_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def greet(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(b"hello")
+        writer.close()
+
+    async def read_greeting() -> bytes:
+        reader, writer = await asyncio.open_unix_connection(path)
+        try:
+            return await reader.read()
+        finally:
+            writer.close()
+
+    async with await asyncio.start_server(greet, "127.0.0.1") as server:
+        address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        forwarded = await ForwardedSocket.connect(Route(address, address))
+        path = forwarded.listen().replace("unix-abstract:", "\0")
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "getpid", os.getppid)
+            assert await read_greeting() == b""
+        # The second channel needs a new TCP connection.
+        assert [await read_greeting(), await read_greeting()] == [b"hello", b"hello"]
+        forwarded.close()

@@ -13,6 +13,7 @@ import pytest
 from souverix.client.connections import Connections
 from souverix.client.contexts import Context
 from souverix.client.pin_files import open_pin_file
+from souverix.dial.contacts import ContactDialer
 from souverix.dial.dialer import Dialer, Unreachable
 from souverix.trust import keys
 from souverix.trust.ca import IssuingCa, ServerNames, new_root
@@ -178,3 +179,16 @@ async def test_a_replacement_also_supersedes_the_name_from_before_a_move(site: C
     ):
         with pytest.raises(Unreachable, match=REPLACED):
             await site.connect(ca, server_name)
+
+
+async def test_an_opportunistic_machine_pins_the_replacement(site: CaPinningHarness) -> None:
+    node = site.issue(site.stolen, Kind.NODE).read()
+    tls = ClientTls.from_credentials(node, node.controller_name())
+    async with ContactDialer(lambda: 5.0, environment={}) as dialer:
+        for ca in (site.stolen, site.rebuilt):
+            site.serve(ca)
+            async with await dialer.open([site.context.server], tls) as connection:
+                assert connection.is_ready()
+        site.serve(site.stolen)
+        with pytest.raises(Unreachable, match=REPLACED):
+            await dialer.open([site.context.server], tls)
