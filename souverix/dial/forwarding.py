@@ -14,6 +14,7 @@ import secrets
 import socket
 import struct
 import time
+from typing import NamedTuple
 
 from souverix.dial.attempts import resolve
 from souverix.dial.limits import STALL_TIMEOUT_S
@@ -29,8 +30,8 @@ MAX_PROXY_RESPONSE_BYTES = 16 * 1024
 
 _STATUS_LINE = re.compile(rb"HTTP/1\.[01] (\d{3})")
 
-#: The start of Linux's `struct tcp_info`, up to `tcpi_rtt` in microseconds.
-_TCP_INFO_RTT = struct.Struct("68xI")
+#: The start of Linux's `struct tcp_info`, of which `tcpi_retransmits` and `tcpi_rtt` are read.
+_TCP_INFO = struct.Struct("2xB65xI")
 
 #: Linux's `struct ucred`, of which only the process ID is read.
 _PEER_PID = struct.Struct("i8x")
@@ -45,7 +46,8 @@ class ForwardedSocket:
     def __init__(self, route: Route, remote: socket.socket, round_trip_s: float) -> None:
         #: The round-trip time in seconds that was measured while connecting.
         self.round_trip_s = round_trip_s
-        #: The monotonic time in seconds at which data last arrived, or else at which the socket connected.
+        #: The monotonic time in seconds at which data last arrived, or else at which the socket connected. Data does
+        #: not count while this side is waiting to retransmit, because each direction recovers from a gap on its own.
         self.received_s = time.monotonic()
         self._route = route
         self._remote = remote
@@ -71,7 +73,7 @@ class ForwardedSocket:
         return f"unix-abstract:{name}"
 
     async def wait_for_data(self) -> None:
-        """Waits until more data arrives."""
+        """Waits until `received_s` advances."""
         self._received.clear()
         await self._received.wait()
 
@@ -107,10 +109,21 @@ class ForwardedSocket:
     async def _forward_responses(self, local: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         while data := await loop.sock_recv(self._remote, BUFFER_BYTES):
-            self.received_s = time.monotonic()
-            self._received.set()
+            if not _read_tcp_info(self._remote).retransmit_count:
+                self.received_s = time.monotonic()
+                self._received.set()
             await loop.sock_sendall(local, data)
             await asyncio.sleep(0)
+
+
+class _TcpInfo(NamedTuple):
+    #: The number of consecutive retransmission timeouts.
+    retransmit_count: int
+    round_trip_us: int
+
+
+def _read_tcp_info(remote: socket.socket) -> _TcpInfo:
+    return _TcpInfo(*_TCP_INFO.unpack(remote.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)))
 
 
 async def _connect(route: Route) -> tuple[socket.socket, float]:
@@ -118,8 +131,7 @@ async def _connect(route: Route) -> tuple[socket.socket, float]:
     if route.proxy is None:
         remote = await _connect_tcp(route.target)
         # Unlike the duration of the connect, the kernel's measurement excludes lost SYNs.
-        tcp_info = remote.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_RTT.size)
-        return remote, _TCP_INFO_RTT.unpack(tcp_info)[0] / 1e6
+        return remote, _read_tcp_info(remote).round_trip_us / 1e6
     remote = await _connect_to_proxy(route.proxy)
     start_s = time.monotonic()
     try:
