@@ -15,6 +15,7 @@ from souverix.v1.connectivity_pb2 import SyncBacklog
 from souverix.v1.controller_pb2 import PEER_STATE_DISCONNECTED, PEER_STATE_LIVE, PEER_STATE_SCHEDULED
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.replication import count_unacknowledged, create_policy, only_peer, policy_versions
+from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
 
 
 def add_zone(fleet: Fleet, *sync_options: str) -> Controller:
@@ -127,6 +128,26 @@ def test_an_opportunistic_agent_reconnects_within_two_seconds_of_a_silent_gap(fl
         link_count = node.log.count("linked")
         fleet.advance(seconds=2.1)
         assert node.log.count("linked") == link_count + 1
+
+
+def test_opportunistic_links_survive_renewals_and_a_failover(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    share_logs_between_replicas(monkeypatch)
+    lifetimes = {"machine_lifetime_h": 1 / 60, "controller_lifetime_h": 1 / 60}
+    region = fleet.add_controller("region", settings={"ca": lifetimes})
+    zone = fleet.add_controller("zone", region, settings={"ca": lifetimes, "sync": {"mode": "opportunistic"}})
+    node = fleet.add_node("tram", region, settings={"opportunistic": True})
+
+    fleet.advance(seconds=100)
+    assert zone.log.count("switched the parent link to the renewed certificate") >= 2
+    assert "not connected to the parent" not in zone.log
+    assert node.log.count("linked") >= 3
+
+    with fail_over_to_standby(region):
+        fleet.advance(seconds=1)
+    create_policy(fleet.root, "global/later")
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    assert policy_versions(zone, "global") == {"later": "v1"}
+    assert region.node_ids("mode = LIVE") == ["tram"]
 
 
 def test_a_manual_zone_syncs_only_on_request(fleet: Fleet) -> None:

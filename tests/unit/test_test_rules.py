@@ -19,8 +19,10 @@ MAY_SLEEP = {
     "test_air_gap_review.py": "a slow import or export, on the virtual clock",
     "test_api_keepalive.py": "the interval between two pings, by the clock of gRPC's transport",
     "test_clock.py": "tests the virtual clock itself",
+    "test_contacts.py": "the round trips and gaps of a link, on the virtual clock",
     "test_etcd_quota.py": "a lease outlives its time to live by the clock of etcd",
     "test_hostile_relays.py": "a relay holds a command back from a real agent",
+    "test_packet_loss.py": "acknowledgements cross a link, by the clock of the kernel's TCP",
     "test_store_copies.py": "copies catch a writing thread at different points",
     "test_withdrawn_changes.py": "a slow import or sync, on the virtual clock",
 }

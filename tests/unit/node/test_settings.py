@@ -101,6 +101,11 @@ def test_invalid_values_are_rejected(wrong: dict[str, Any]) -> None:
         load_test_settings(**{"controllers": ["localhost:1"], **wrong})
 
 
+def test_a_relay_cannot_be_opportunistic() -> None:
+    with pytest.raises(SettingsInvalid, match="opportunistic is not supported for relays"):
+        load_test_settings(controllers=("localhost:1",), listen="localhost:2", opportunistic=True)
+
+
 def test_a_component_with_an_updater_cannot_be_declared_as_unmanaged(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text('component_type = "sip"\ncomponents.sip.updater = "files"\n')
