@@ -90,6 +90,7 @@ nav:
       - reference/commands.md
       - reference/scripts.md
       - reference/restore-holds.md
+      - reference/backlog-holds.md
       - reference/errors.md
       - reference/log-lines.md
       - reference/metrics.md

@@ -15,6 +15,7 @@ from dataclasses import replace
 from functools import partial
 
 from controller.fleet.assignment.assigned import Assignments
+from controller.fleet.assignment.backlog_holds import is_command_held, lift_backlog_holds
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.permits import PermitDrafter, awaits_permit
 from controller.fleet.assignment.redundancy_groups import find_group_wait, find_touched_components
@@ -70,7 +71,7 @@ from controller.replica.retrying_commits import commit, split_submissions
 from controller.scheduling.sliced_scan import iter_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.telemetry.commands import CommandTraces
-from federation.events.aspects import COMMAND, COMMAND_CANCEL, DELIVERY, LIFECYCLE
+from federation.events.aspects import BACKLOG_LIFT, COMMAND, COMMAND_CANCEL, DELIVERY, LIFECYCLE
 from federation.events.clock import MAX_AHEAD_MS
 from federation.events.codec import Write
 from federation.events.identifiers import Key
@@ -117,6 +118,8 @@ class Dispatcher:
         self._effects: list[Effect] = []
         #: The deliveries of the current round that wait only for their node's redundancy group.
         self._permit_requests: list[DeliveryTarget] = []
+        #: For each node with commands that an incomplete backlog holds, one of these deliveries.
+        self._held_targets: dict[str, DeliveryTarget] = {}
         #: Recreated in every round, because they cache replicated state.
         self._desired_states = DesiredStates(replica.state)
         self._rejections = Rejections(replica.state)
@@ -175,11 +178,9 @@ class Dispatcher:
                 listeners.enter_context(self._replica.changes.listen(self._traces.on_commit))
             deliverer = await self._new_deliverer(journal, {})
             while True:
-                await self._replica.delivery_hold.wait()
                 if self._needs_rebuild or self._has_recovered != self._clock.has_recovered():
                     link_ids = {} if self._has_dropped_inputs else deliverer.link_ids()
                     deliverer = await self._new_deliverer(journal, link_ids)
-                    await self._replica.delivery_hold.wait()
                 self._desired_states = DesiredStates(self._replica.state)
                 self._rejections = Rejections(self._replica.state)
                 effects: list[Effect] = []
@@ -216,6 +217,7 @@ class Dispatcher:
             self._may_change,
             self._awaits_permit,
             self._find_blocking_group,
+            self._is_held,
             has_recovered=self._has_recovered,
         )
         effects: list[Effect] = []
@@ -255,6 +257,10 @@ class Dispatcher:
         for key in sorted(keys, key=lambda key: write.hlc if (write := state.winner(key)) else 0):
             self._changed_commands.append((key.domain, key.subject.partition("/")[2]))
             self._wake_event.set()
+        lifted_nodes = [key.subject.partition("/")[2] for key in applied_commit.select_keys(BACKLOG_LIFT)]
+        for node in list(self._held_targets) if applied_commit.holds_changed else lifted_nodes:
+            if target := self._held_targets.pop(node, None):
+                self._enqueue(ChangeAllowed(target))
         for key in applied_commit.select_keys(DELIVERY) if self._is_restored else ():
             if key.domain in self._domains and len(state.siblings(key)) > 1:
                 record = self._load_delivery(DeliveryTarget(key.domain, *key.subject.split("/", 2)[1:]))
@@ -308,6 +314,17 @@ class Dispatcher:
         """Returns the reason code why a command must not be sent to a node, or an empty string."""
         lifecycle = LIFECYCLE.read(self._replica.state, command.domain, f"nodes/{node}")
         return self._rejections.find(command, node) if accepts_command(lifecycle, command.action) else "NODE_ISOLATED"
+
+    def _is_held(self, command: CommandForNodes, node: str) -> bool:
+        state, domain, subject = self._replica.state, command.domain, get_command_subject(command.command_id)
+        if is_command_held(state, domain, subject, node):
+            self._held_targets[node] = DeliveryTarget(domain, command.command_id, node)
+            return True
+        # The commit that has ended a hold can bring a cancellation that the deliverer has not been told about yet.
+        if not self._changed_commands:
+            return False
+        cancellations = read_cancellations(state, domain, subject)
+        return cancellations.for_all is not None or node in cancellations.nodes
 
     def _awaits_permit(self, command: CommandForNodes, node: str) -> bool:
         return awaits_permit(self._replica.state, command, node, self._clock.now_ms())
@@ -403,7 +420,7 @@ class Dispatcher:
             if isinstance(effect, RecordDelivery)
         ]
         lifts = {
-            effect.target: effect.command.last_hold_hlc
+            effect.target: effect.command
             for effect in effects
             if isinstance(effect, SendCommand) and effect.command.action.apply_desired_state.lift_hold
         }
@@ -412,7 +429,9 @@ class Dispatcher:
             for target, message in group:
                 proposal.write(*get_delivery_key(target), message, principal=principal)
                 if target in lifts and message.state == command_pb2.DELIVERY_STATE_DISPATCHED:
-                    lift_hold(proposal, target.domain, f"nodes/{target.node}", lifts[target])
+                    command, subject = lifts[target], f"nodes/{target.node}"
+                    lift_hold(proposal, target.domain, subject, command.last_hold_hlc)
+                    lift_backlog_holds(proposal, target.domain, subject, command.last_backlog_hold_hlcs)
 
         for group in split_submissions(records, lambda record: record[1].ByteSize()):
             await commit(journal, partial(draft, group=group))
@@ -470,7 +489,8 @@ def _add_held_components(frame: nodelink_pb2.CommandFrame, state: FederationStat
     repair = frame.action.apply_desired_state
     if frame.action.HasField("apply_desired_state") and not (repair.components or repair.is_complete):
         node = Assignments(state, target.domain).read_node(f"nodes/{target.node}")
-        repair.held_components.extend(() if node.blocker else sorted(node.rendered.held))
+        if not node.blocker:
+            repair.held_components.extend(sorted(node.rendered.held | node.find_backlog_held_components()))
 
 
 def _build_link_opened(link: Link) -> LinkOpened:

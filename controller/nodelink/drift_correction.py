@@ -32,6 +32,7 @@ from federation.events.aspects import (
     ARTIFACT,
     ARTIFACT_VERDICT,
     AUTHORITY,
+    BACKLOG_LIFT,
     DESIRED_STATE,
     DOMAIN_SPEC,
     EXISTENCE,
@@ -59,7 +60,7 @@ MAX_WAIT_S = 600.0
 PERMIT_RETRY_S = 30.0
 
 #: Aspects that affect the desired state of a single node.
-_NODE_ASPECTS = (DESIRED_STATE, NODE_SPEC, LIFECYCLE, NODE_ASSIGNMENT, PLACEMENT, RESTORE_HOLD)
+_NODE_ASPECTS = (DESIRED_STATE, NODE_SPEC, LIFECYCLE, NODE_ASSIGNMENT, PLACEMENT, RESTORE_HOLD, BACKLOG_LIFT)
 
 #: Aspects that affect all nodes in a domain and its subdomains.
 _DOMAIN_ASPECTS = (
@@ -87,6 +88,8 @@ class DriftCorrector:
         #: By node, the content of desired states that are only waiting for a maintenance window. The consumer removes
         #: disconnected nodes.
         self.withheld: dict[str, bytes] = {}
+        #: The nodes whose desired state was last built without the changes of an incomplete backlog.
+        self._held_nodes: set[str] = set()
 
     def link_opened(self, link: Link) -> None:
         """Schedules sending the desired state to a node, provided that its latest report is known."""
@@ -108,7 +111,6 @@ class DriftCorrector:
             for link in self._links:
                 self.link_opened(link)
             while True:
-                await self._replica.delivery_hold.wait()
                 to_send = []
                 for node in self._nodes.pop_due():
                     with self._nodes.attempt(node):
@@ -125,6 +127,8 @@ class DriftCorrector:
                             node_link.awaits_report = target.awaits_report
                             node_link.applied_specs = self._read_applied_specs(node_link)
                             self.withheld.pop(node, None)
+                            if self._desired_states.is_backlog_held(node_link.domain, node):
+                                self._held_nodes.add(node)
                             if target.upcoming:
                                 self.withheld[node] = target.upcoming
                             if target.until_ms is not None:
@@ -176,6 +180,9 @@ class DriftCorrector:
 
     def _on_commit(self, applied_commit: AppliedCommit) -> None:
         self._nodes.add_all(self._permits.pop_affected(applied_commit))
+        if applied_commit.holds_changed:
+            self._nodes.add_all(sorted(self._held_nodes))
+            self._held_nodes.clear()
         for key in applied_commit.select_keys(*_NODE_ASPECTS):
             node = key.subject.partition("/")[2]
             if self._links.get(node) is not None:

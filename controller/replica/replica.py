@@ -41,9 +41,7 @@ from controller.pki.storage_cipher import StorageCipher
 from controller.readmodel.changes import Changes
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.store.store import Store
-from controller.replica.backlog_hold import BacklogHold
 from controller.replica.continuity import ContinuityGuard, choose_incarnation_after
-from controller.replica.delivery_hold import DeliveryHold
 from controller.replica.durability import DurabilityTracker
 from controller.replica.journal import Journal, RebuildRequired
 from controller.replica.leader_hint import LeaderHint, get_candidate_name
@@ -170,8 +168,6 @@ class Replica:
         #: Returns the record of the bundles exchanged with a peer, without blocking.
         self.get_bundle_history: Callable[[str], bundle_pb2.LedgerPeer | None] = lambda _: None
         #: Wait for this before acting on nodes.
-        self.delivery_hold = DeliveryHold()
-        self.backlog_hold = BacklogHold(self.delivery_hold, log)
         self._observed_since_ms = 0
         self._is_leader_stalled = False
         self.routes = Routes(self.state, config.controller.domain)

@@ -9,7 +9,7 @@ import asyncio
 import logging
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 from google.protobuf.message import DecodeError
 
@@ -30,7 +30,7 @@ from federation.events.aspects import DOMAIN_SPEC
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
 from federation.state.applied import AppliedCommit
-from federation.sync.effects import Acknowledged, Close, Compare, Deliver, Effect, Ingest, Live, Send
+from federation.sync.effects import Acknowledged, Close, Compare, Deliver, Effect, EndHolds, Ingest, Live, Send
 from federation.sync.link.transport import PeerTooSlow
 from federation.sync.name_claims import receive_on_link
 from federation.sync.outbox import ReadLog
@@ -38,6 +38,7 @@ from federation.sync.pacing import has_only_reports, is_routine_upstream
 from federation.sync.replay import ReplayProgress
 from federation.sync.session import SyncSession
 from federation.sync.settings import PeerRole
+from federation.writes.backlog_holds import end_holds, start_holds
 from federation.writes.batch_verification import BatchVerifier
 from federation.writes.proposal import Proposal
 from federation.writes.receive import ReceiveResult
@@ -47,6 +48,8 @@ from souverix.transport.path import MAX_SILENCE_S
 from souverix.v1.replica_pb2 import ReplicaAddresses
 
 _log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 #: Page size for log reads. It spans four frames, so that reading overlaps with sending.
 READ_BYTES = 1024 * 1024
@@ -170,7 +173,6 @@ class SessionDriver:
                 await asyncio.wait({receive_task}, timeout=self.compute_link_timeout_s(GOODBYE_TIMEOUT_S))
             finally:
                 self._trace.end()
-                self._replica.backlog_hold.on_session_ended(self)
                 await cancel_and_wait(*self._tasks)
         return self.closed or Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "the connection was lost")
 
@@ -298,6 +300,8 @@ class SessionDriver:
                 self.start_task(self._read(effect))
             elif isinstance(effect, Ingest):
                 self._start_ingest(effect)
+            elif isinstance(effect, EndHolds):
+                self.start_task(self._end_holds())
             elif isinstance(effect, Acknowledged):
                 self._links.on_acknowledgement(self, effect.domain, effect.positions)
                 self._announce_in_sync()
@@ -344,7 +348,6 @@ class SessionDriver:
                 self.last_seen_ms = wall_ms()
                 self._execute(self.session.on_frame(frame, monotonic_ms(), self._read_clock()))
                 self._update_in_sync_period(time.monotonic())
-                self._release_hold_if_complete()
                 if self.session.transport.has_output:
                     self._may_have_frames.set()
         except OSError as error:
@@ -407,24 +410,18 @@ class SessionDriver:
     def _start_ingest(self, effect: Ingest) -> None:
         """Ingests a frame. Frames from children queue for a slot, so they cannot delay frames from the parent."""
         if not self.is_child:
-            if effect.is_partial:
-                self._replica.backlog_hold.on_partial_frame(self)
-            self._pending_frame_count += 1
-            self.start_task(self._ingest_from_parent(effect))
+            self.start_task(self._ingest(effect))
         elif self._pending_frame_count < MAX_PENDING_FRAMES:
             self._pending_frame_count += 1
             self.start_task(self._queue_ingest(effect))
         elif self.closed is None:
             self._fail(f"too many frames are waiting to be committed (limit {MAX_PENDING_FRAMES})")
 
-    async def _ingest_from_parent(self, effect: Ingest) -> None:
-        if await self._ingest(effect):
-            self._pending_frame_count -= 1
-            self._release_hold_if_complete()
-
-    def _release_hold_if_complete(self) -> None:
-        if self.session.has_complete_changes and not self._pending_frame_count:
-            self._replica.backlog_hold.on_complete(self)
+    async def _end_holds(self) -> None:
+        try:
+            await self._commit(lambda proposal: end_holds(proposal, self.session.held_links))
+        except (JournalError, LogError) as error:
+            self._fail(f"failed to end the backlog holds: {error}")
 
     async def _queue_ingest(self, effect: Ingest) -> None:
         async with self._ingest_slots, self._scheduler.ingest_slots:
@@ -432,8 +429,8 @@ class SessionDriver:
             await self._ingest(effect)
         self._pending_frame_count -= 1
 
-    async def _ingest(self, effect: Ingest) -> bool:
-        """Commits received batches and acknowledges them once they are durable. Returns False if that has failed.
+    async def _ingest(self, effect: Ingest) -> None:
+        """Commits received batches and acknowledges them once they are durable.
 
         A sequence gap closes the session, so that the next handshake exchanges positions again.
         """
@@ -445,17 +442,19 @@ class SessionDriver:
         verified_batches = [self._verifier.verify_batch(batch) for batch in effect.batches]
 
         def receive(proposal: Proposal) -> list[ReceiveResult]:
-            return [
+            results = [
                 receive_on_link(proposal, scope, checked_batch.batch, checked_batch)
                 for checked_batch in verified_batches
             ]
+            start_holds(proposal, effect.holds)
+            return results
 
         try:
             with self._trace.ingest(effect.batches, effect.size) as span:
                 commit_result = await self._commit(receive, span.context)
         except (JournalError, LogError, InvalidWrite) as error:
             self._fail(f"failed to commit received events: {error}")
-            return False
+            return
         streams = [stream_from_message(batch.stream) for batch in effect.batches]
         for stream, batch, result in zip(streams, effect.batches, commit_result.value, strict=True):
             if result not in (ReceiveResult.ACCEPTED, ReceiveResult.DUPLICATE, ReceiveResult.GAP):
@@ -467,20 +466,17 @@ class SessionDriver:
                     self._schedule_wake()
             elif result is ReceiveResult.GAP and stream not in self._quarantined_streams:
                 self._fail("gap in the received events; reconnecting to compare stream positions")
-                return False
+                return
         self._execute(self.session.on_ingested(streams, effect.size, monotonic_ms()))
-        return True
 
-    async def _commit(
-        self, receive: Callable[[Proposal], list[ReceiveResult]], traceparent: str
-    ) -> CommitResult[list[ReceiveResult]]:
-        """Submits batches to the journal, retrying while the log is unavailable. Other journal errors propagate.
+    async def _commit(self, draft: Callable[[Proposal], T], traceparent: str = "") -> CommitResult[T]:
+        """Submits a draft to the journal, retrying while the log is unavailable. Other journal errors propagate.
 
         The session stays open during the outage, so that it can still carry local events and forwarded requests.
         """
         while True:
             try:
-                return await self._journal.submit(receive, traceparent)
+                return await self._journal.submit(draft, traceparent)
             except LogUnavailable as error:
                 log_fields = {"peer": self.session.peer, "error": str(error)}
                 _log.warning("sync paused: event log unavailable", extra=log_fields)
@@ -512,8 +508,7 @@ class SessionDriver:
         if applied_commit.authority_changed or applied_commit.select_keys(DOMAIN_SPEC):
             self._tree_changed = True
         self._is_routine = self._is_routine and self._may_delay(applied_commit)
-        if self._replica.delivery_hold.is_active:
-            self.session.extend_backlog()
+        self.session.inherit_holds()
         if self.downstream is not None:
             self.downstream.on_commit(applied_commit)
         self._schedule_wake()

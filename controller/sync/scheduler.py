@@ -96,7 +96,7 @@ class SessionScheduler:
 
     def _on_commit(self, applied_commit: AppliedCommit) -> None:
         domains: Iterable[str] = self._by_domain
-        if not applied_commit.authority_changed:
+        if not (applied_commit.authority_changed or applied_commit.holds_changed):
             children = find_affected_children(self._state.authority, applied_commit.streams, self._by_domain)
             domains = ["", *sorted(children)]
         for domain in domains:

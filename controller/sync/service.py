@@ -113,7 +113,6 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
                 replay_limit=replay_limit,
                 get_batch_size=downstream.batch_events,
                 should_defer=downstream.should_defer if downstream.may_defer else None,
-                has_partial_changes=lambda: self._replica.delivery_hold.is_active,
                 get_budget=self._links.budgets.for_child,
                 get_peer_path=self._links.peer_path,
             ),

@@ -85,6 +85,8 @@ class AppliedCommit:
     authority_changed: bool = False
     #: The domains in which those changes were made.
     authority_domains: set[str] = field(default_factory=set)
+    #: True if a backlog hold has started, grown or ended.
+    holds_changed: bool = False
     _groups: _KeyGroups | None = field(default=None, init=False, repr=False)
 
     def record_authority_change(self, domain: str) -> None:

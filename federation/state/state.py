@@ -52,6 +52,7 @@ from federation.rules.truncation import ReappendQueue, parse_truncations
 from federation.rules.validity import FINAL_REASONS, ValidityChecker
 from federation.state.applied import TRANSITION_ASPECTS, AppliedCommit, RecentAudits, as_audit_item
 from federation.state.applied import AuditItem as AuditItem
+from federation.state.backlog_holds import BacklogHolds, holds_from_message
 from federation.state.batch_applier import BatchApplier, MergeFunctions
 from federation.state.citations import CitationChecker
 from federation.state.confirmations import Confirmations
@@ -119,6 +120,8 @@ class FederationState:
         #: The HLC timestamp of the last commit, from which the next leader continues. Peers can advance it by at most
         #: `clock.MAX_AHEAD_MS`.
         self.clock = 0
+        #: The incomplete backlogs. The tuple is replaced whenever they change.
+        self.backlog_holds: BacklogHolds = ()
         #: Sorted offsets of the commits that contain control events.
         self.control_offsets = array("Q")
         self.evidence = RejectedBatches()
@@ -339,10 +342,19 @@ class FederationState:
             self.voided.add_dependents(blocked_streams, self.authority)
         if commit.HasField("repair"):
             self._apply_repair(commit, applied_commit)
+        if self.backlog_holds or commit.HasField("backlog_holds"):
+            self._apply_backlog_holds(commit, applied_commit)
         self.table.commands.update_indexes()
         applied_commit.keys = list(dict.fromkeys(applied_commit.keys))
         self.next_offset = offset + 1
         return applied_commit
+
+    def _apply_backlog_holds(self, commit: event_pb2.Commit, applied_commit: AppliedCommit) -> None:
+        is_replaced = commit.HasField("backlog_holds")
+        holds = holds_from_message(commit.backlog_holds) if is_replaced else self.backlog_holds
+        holds = tuple(hold for hold in holds if not hold.is_complete(self.received))
+        if holds != self.backlog_holds:
+            self.backlog_holds, applied_commit.holds_changed = holds, True
 
     def _decode_if_authentic(self, stream: StreamId, rejected: event_pb2.QuarantinedBatch) -> Sequence[Write | None]:
         """Returns a rejected batch's events, or nothing if someone other than their writer could have made them up.

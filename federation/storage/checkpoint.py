@@ -24,6 +24,7 @@ from federation.rules.restrictions import KnownInvalidations
 from federation.rules.stream_index import StreamIndex
 from federation.rules.streams import StreamState
 from federation.state.applied import AppliedCommit, AuditItem
+from federation.state.backlog_holds import holds_to_message
 from federation.state.confirmations import Confirmations
 from federation.state.conflicts import UnrecordedConflict
 from federation.state.digests import Section
@@ -137,6 +138,8 @@ class CheckpointRecorder:
         state = self._state
         delta = CheckpointDelta({}, {}, [])
         position = snapshot_pb2.Position(next_offset=state.next_offset, clock=state.clock)
+        if state.backlog_holds:
+            position.backlog_holds.CopyFrom(holds_to_message(state.backlog_holds))
         delta.put["position"] = position.SerializeToString()
         for stream in self._dirty_streams:
             stream_state = state.streams.get(stream)

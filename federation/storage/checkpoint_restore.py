@@ -20,6 +20,7 @@ from federation.rules.stream_index import StreamIndex
 from federation.rules.streams import ReceivedBatch, StreamState
 from federation.rules.truncation import Truncation
 from federation.state.applied import AuditItem
+from federation.state.backlog_holds import holds_from_message
 from federation.state.conflicts import UnrecordedConflict
 from federation.state.digests import Section
 from federation.state.requests import RequestOutcome
@@ -57,6 +58,7 @@ class _Restorer:
         state = self._state
         position = snapshot_pb2.Position.FromString(self._parts["position"])
         state.next_offset, state.clock = position.next_offset, position.clock
+        state.backlog_holds = holds_from_message(position.backlog_holds)
         self._restore_authorities()
         stream_numbers = self._restore_streams()
         for part in self._read_parts("control", snapshot_pb2.ControlOffsetsPart):

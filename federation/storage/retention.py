@@ -210,4 +210,6 @@ def _with_batches(commit: event_pb2.Commit, batches: Iterable[event_pb2.EventBat
     )
     if commit.HasField("repair"):
         result.repair.CopyFrom(commit.repair)
+    if commit.HasField("backlog_holds"):
+        result.backlog_holds.CopyFrom(commit.backlog_holds)
     return result

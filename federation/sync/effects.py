@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from federation.events.identifiers import StreamId
+from federation.state.backlog_holds import BacklogHolds
 from federation.sync.fork_search import PeerPosition
 from federation.sync.outbox import ReadLog
 from souverix.internal.v1 import event_pb2, sync_pb2
@@ -25,8 +26,13 @@ class Ingest:
 
     batches: Sequence[event_pb2.EventBatch]
     size: int
-    #: True if nodes must not act on these batches yet (see `federation.sync.partial_changes`).
-    is_partial: bool = False
+    #: The holds to pass to `start_holds` in the same proposal.
+    holds: BacklogHolds = ()
+
+
+@dataclass(frozen=True, slots=True)
+class EndHolds:
+    """Propose `end_holds` with `SyncSession.held_links`, read when the proposal is drafted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +71,7 @@ class Close:
     retry_after_ms: int = 0
 
 
-Effect = Send | ReadLog | Ingest | Compare | Acknowledged | Deliver | Live | Close
+Effect = Send | ReadLog | Ingest | EndHolds | Compare | Acknowledged | Deliver | Live | Close
 
 
 def send_effects(frames: Iterable[sync_pb2.Frame]) -> list[Effect]:

@@ -95,7 +95,7 @@ class LinkScope:
             and self.peer_role is PeerRole.CHILD
             and self.state.streams[stream].quarantine_reason == KEY_SUPERSEDED
             and self.table.get_path(stream.domain) is None
-            and self._is_in_child_subtree(stream.origin.controller)
+            and self.is_in_child_subtree(stream.origin.controller)
         )
 
     def get_shared_streams(self) -> dict[StreamId, StreamState]:
@@ -143,7 +143,7 @@ class LinkScope:
                 and restricting_domain(self.state, OBSERVATIONS, stream.domain, self.peer_domain)
             )
         return self.is_shared(stream.domain) and (
-            stream.lane is not Lane.AUDIT or self._is_in_child_subtree(stream.origin.controller)
+            stream.lane is not Lane.AUDIT or self.is_in_child_subtree(stream.origin.controller)
         )
 
     def is_replayed(self, stream: StreamId) -> bool:
@@ -168,7 +168,7 @@ class LinkScope:
         domain = self.table.find_domain_served_by(stream.origin.controller)
         return domain is None or self.table.is_within(domain, self.peer_domain)
 
-    def _is_in_child_subtree(self, controller: str) -> bool:
+    def is_in_child_subtree(self, controller: str) -> bool:
         """Returns whether `controller` is known to be in the child's subtree."""
         domain = self.table.find_domain_served_by(controller)
         return domain is not None and self.table.is_within(domain, self.peer_domain)

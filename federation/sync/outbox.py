@@ -262,16 +262,6 @@ class Outbox:
         """Whether any events have been read but not sent yet."""
         return bool(self._ready_batches.batches or self._deferred_batches.batches) or self._has_transport_backlog
 
-    def has_control_events_before(self, offset: int) -> bool:
-        """Returns whether any control events are queued, or have yet to be read from the commits before `offset`."""
-        if any(batch.stream.lane is Lane.CONTROL for batch in self._ready_batches.batches):
-            return True
-        streams = self._state.stream_directory.list_changed(self._control_cursor, self._get_domains())
-        return any(
-            stream.lane is Lane.CONTROL and index.require_offset(sequence) < offset
-            for stream, index, sequence in self._find_missing(streams)
-        )
-
     def next_frame(self, in_flight_bytes: int, *, expect_control_events: bool = False) -> BatchesFrame | None:
         """Returns the next frame, or None if there is nothing to send or the backlog must yield to control events.
 

@@ -47,6 +47,7 @@ ALLOWED_FRAMES: Final[Mapping[SyncPhase, Mapping[str, str]]] = {
     },
     SyncPhase.SYNCING: {
         "batches": "carries events",
+        "backlog_holds": "tells the child which events to hold until the rest of their backlog has arrived",
         "ack": "acknowledges that events are durable",
         "credit": "grants flow-control credit",
         "forward": "forwards a client's write to another controller",

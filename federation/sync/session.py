@@ -17,14 +17,27 @@ from federation.errors import InvalidWrite, PeerError
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Identity, Lane, StreamId
+from federation.state.backlog_holds import BacklogHolds, holds_from_message
 from federation.state.restores import is_catching_up_with_parent
 from federation.state.state import FederationState
 from federation.sync.acknowledgement import Acknowledgements
+from federation.sync.backlog_holds import HoldAnnouncer
 from federation.sync.child_limits import ChildThrottle
 from federation.sync.comparison import LogComparison
 from federation.sync.credit import FlowControl
 from federation.sync.divergence import DivergenceTracker, find_suspect_positions
-from federation.sync.effects import Acknowledged, Close, Compare, Deliver, Effect, Ingest, Live, Send, send_effects
+from federation.sync.effects import (
+    Acknowledged,
+    Close,
+    Compare,
+    Deliver,
+    Effect,
+    EndHolds,
+    Ingest,
+    Live,
+    Send,
+    send_effects,
+)
 from federation.sync.fork_search import PeerPosition
 from federation.sync.handshake import build_hello, check_hello, close_if_retired
 from federation.sync.intake import MAX_STREAMS, Inbox, IntakeLimiter, ReplaySlot, parse_throttles, throttled_lanes
@@ -34,12 +47,11 @@ from federation.sync.link.transport import Transport
 from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import Outbox, ReadLog
 from federation.sync.pacing import Pacer
-from federation.sync.partial_changes import PartialChangeMarker, has_control_events
 from federation.sync.phases import ALLOWED_FRAMES, TRANSITIONS, SyncPhase, SyncTrigger
 from federation.sync.replay import ReplayMeter, ReplayProgress
 from federation.sync.settings import PeerRole, SyncSessionSettings
 from federation.sync.verification import LinkVerification, PeerVerification
-from souverix.internal.v1 import event_pb2, sync_pb2
+from souverix.internal.v1 import event_pb2, records_pb2, sync_pb2
 
 #: How long to expect more control events after one is written. Operators and rollouts usually write several.
 CONTROL_LIVE_MS = 1_000
@@ -75,10 +87,8 @@ class SyncSession:
         self.peer_replica = ""
         self.peer_hello = sync_pb2.Hello()
         self.peer_in_sync = False
-        #: Whether the parent has announced more control events, which may withdraw those received so far.
-        self._has_partial_changes = False
-        #: Whether the parent has confirmed in this session that no such events follow.
-        self.has_complete_changes = False
+        #: The holds that the parent has announced for the events that follow.
+        self._announced_holds: BacklogHolds = ()
         #: Set by the driver while it is fetching an SBOM, which keeps this side from reporting that it is in sync.
         self.is_fetching = False
         #: The data categories that the parent is currently throttling.
@@ -103,7 +113,8 @@ class SyncSession:
             self.scope.get_branch,
             self.scope.needs_arrival_times,
         )
-        self._marker = PartialChangeMarker(state, self._outbox, settings.has_partial_changes)
+        #: Set in a session with a child, once events are streaming.
+        self._hold_announcer: HoldAnnouncer | None = None
         self._pending_read: ReadLog | None = None
         self._credit = FlowControl()
         #: Until this time, the backlog is sent in small parts because more control events are expected.
@@ -206,10 +217,10 @@ class SyncSession:
             self._pacer.release(self._state.next_offset)
         return self._pump(now_ms)
 
-    def extend_backlog(self) -> None:
-        """Makes a child wait for the control events of all commits so far, before it acts on any that it lacks."""
-        if self.peer_role is PeerRole.CHILD:
-            self._marker.extend()
+    def inherit_holds(self) -> None:
+        """Passes this controller's backlog holds on to a child. Call it for each commit, unlike `on_commit`."""
+        if self._hold_announcer is not None:
+            self._hold_announcer.inherit_holds()
 
     def on_compared(self, now_ms: int, hlc_timestamp: int) -> list[Effect]:
         """Starts streaming after a `Compare` effect found no forks, and processes the buffered frames."""
@@ -293,8 +304,9 @@ class SyncSession:
         if self.phase is not SyncPhase.SYNCING or self._announced_in_sync or not self.is_in_sync:
             return []
         heartbeat = Send(self._build_heartbeat(hlc_timestamp, now_ms))
-        # The digests go first, because the heartbeat can make the peer close the session.
-        return [*self._verify_state(now_ms, hlc_timestamp), heartbeat, *self._close_if_in_sync(now_ms)]
+        # The holds and digests go first, because the heartbeat can make the peer close the session.
+        effects = [*self._announce_holds(), *self._verify_state(now_ms, hlc_timestamp)]
+        return [*effects, heartbeat, *self._close_if_in_sync(now_ms)]
 
     def close(self, reason: int, message: str, retry_after_ms: int = 0) -> list[Effect]:
         """Closes the session. The peer may reconnect after `retry_after_ms`."""
@@ -322,6 +334,11 @@ class SyncSession:
         has_timers = self._intake.is_throttling or self._settings.should_defer is not None
         is_quiet = not has_timers and self.peer_in_sync and self.is_in_sync
         return self.heartbeats.next_timer_ms if is_quiet and not self._is_verifying else 0
+
+    @property
+    def held_links(self) -> set[str]:
+        """The links whose backlogs are incomplete, according to the parent's last announcement."""
+        return {hold.link for hold in self._announced_holds}
 
     @property
     def has_recovered_events(self) -> bool:
@@ -369,6 +386,8 @@ class SyncSession:
             return self._on_positions(frame.have_positions, now_ms)
         if kind == "batches":
             return self._on_batches(frame.batches, now_ms)
+        if kind == "backlog_holds":
+            return self._on_backlog_holds(frame.backlog_holds)
         if kind == "ack":
             return self._on_ack(frame.ack, now_ms)
         if kind == "credit":
@@ -379,8 +398,6 @@ class SyncSession:
             self.heartbeats.handle_heartbeat(frame.heartbeat, now_ms)
             self.peer_in_sync = frame.heartbeat.level
             if self.peer_in_sync:
-                if self.peer_role is PeerRole.PARENT and not frame.heartbeat.is_partial:
-                    self._has_partial_changes, self.has_complete_changes = False, True
                 self._replay.release()
             return self._close_if_in_sync(now_ms)
         if kind == "state_report" and self._verification is not None:
@@ -464,7 +481,8 @@ class SyncSession:
         self._outbox.reposition()
         self._outbox.routine_from = self._state.next_offset
         self._pacer.release(self._state.next_offset)
-        self.extend_backlog()
+        if self.peer_role is PeerRole.CHILD:
+            self._hold_announcer = HoldAnnouncer(self.scope, self._is_sent_now, self.acked)
         acknowledged = Acknowledged(self.peer_domain, self._acknowledgements.sent_positions())
         telemetry = send_effects(self._acknowledgements.telemetry_frames())
         return [Live(), acknowledged, *telemetry, *self._pump(now_ms)]
@@ -474,8 +492,6 @@ class SyncSession:
         received_batches = self._inbox.parse_batches(batches)
         if not received_batches:
             raise PeerError("the peer sent an empty event frame")
-        if self.peer_role is PeerRole.PARENT and has_control_events(batches):
-            self._has_partial_changes, self.has_complete_changes = batches.is_partial, not batches.is_partial
         size_bytes = sum(sum(map(len, batch.events[:])) for _, batch in received_batches)
         self._credit.record_received(size_bytes)
         accepted_batches = self._intake.admit_batches(received_batches, now_ms)
@@ -487,7 +503,16 @@ class SyncSession:
             self._replay.release()
         if not accepted_batches:
             return self.on_ingested((), size_bytes, now_ms)
-        return [Ingest([batch for _, batch in accepted_batches], size_bytes, self._has_partial_changes)]
+        return [Ingest([batch for _, batch in accepted_batches], size_bytes, self._announced_holds)]
+
+    def _on_backlog_holds(self, message: records_pb2.BacklogHolds) -> list[Effect]:
+        if self.peer_role is PeerRole.CHILD:
+            raise PeerError("only a parent may announce backlog holds")
+        self._announced_holds = holds_from_message(message)
+        held_links = self.held_links
+        # Until this session's backlog is complete, it can contain the rest of any earlier backlog.
+        has_ended_hold = any(hold.link not in held_links for hold in self._state.backlog_holds)
+        return [EndHolds()] if has_ended_hold and self._settings.domain not in held_links else []
 
     def _apply_throttles(self, credit: sync_pb2.Credit, now_ms: int) -> None:
         """Pauses the lanes that the parent is throttling, and resumes the others."""
@@ -523,28 +548,28 @@ class SyncSession:
 
     def _pump(self, now_ms: int) -> list[Effect]:
         """Sends as many frames as the credit allows, then requests the next log read if one is needed."""
-        effects: list[Effect] = []
         if self._buffered_frames is not None:
-            return effects
-        credit = self._credit
+            return []
+        effects, credit = self._announce_holds(), self._credit
         while credit.can_send:
             batches_frame = self._outbox.next_frame(
                 credit.in_flight_bytes, expect_control_events=now_ms < self._control_live_until_ms
             )
             if batches_frame is None:
                 break
-            self._marker.mark(batches_frame.frame.batches)
             credit.record_sent(batches_frame.size)
             self._announced_in_sync = False
             effects.append(Send(batches_frame.frame, batches_frame.is_backlog))
         if self._pending_read is None and credit.can_send:
             read_request = self._outbox.next_read()
-            if read_request is not None and (
-                self._marker.is_awaited(read_request.first_offset) or self._pacer.may_read(read_request.first_offset)
-            ):
+            is_awaited = self._hold_announcer is not None and self._hold_announcer.is_child_waiting
+            if read_request is not None and (is_awaited or self._pacer.may_read(read_request.first_offset)):
                 self._pending_read = read_request
                 effects.append(read_request)
         return effects
+
+    def _announce_holds(self) -> list[Effect]:
+        return send_effects(self._hold_announcer.poll(lambda: self._is_at_rest)) if self._hold_announcer else []
 
     def _verify_state(self, now_ms: int, hlc_timestamp: int) -> list[Effect]:
         if self._verification is None:
@@ -573,11 +598,9 @@ class SyncSession:
         in_sync = self._announced_in_sync = self.is_in_sync
         has_backlog = self._outbox.has_backlog or not self._credit.can_send
         is_stalled = self._settings.is_stalled() or Lane.STATE in self._outbox.paused_lanes
-        frame = self.heartbeats.build_frame(
+        return self.heartbeats.build_frame(
             now_ms, hlc_timestamp, in_sync=in_sync, has_backlog=has_backlog, is_stalled=is_stalled
         )
-        frame.heartbeat.is_partial = self._settings.has_partial_changes()
-        return frame
 
     def _protocol_error(self, message: str) -> list[Effect]:
         return self._close_with_goodbye(

@@ -54,8 +54,6 @@ class SyncSessionSettings:
     get_batch_size: Callable[[str], int] = lambda peer: 0
     #: Returns whether new commits must wait for the next scheduled sync. None if there is no schedule.
     should_defer: Callable[[], bool] | None = None
-    #: For a parent, returns whether it is waiting for the rest of a backlog or bundle from its own parent.
-    has_partial_changes: Callable[[], bool] = lambda: False
     heartbeat_ms: int = HEARTBEAT_MS
     #: The peer's maximum heartbeat interval. Its sync strategy can only shorten the interval.
     peer_heartbeat_ms: int = HEARTBEAT_MS

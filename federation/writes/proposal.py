@@ -35,6 +35,7 @@ from federation.events.incarnations import FIRST_INCARNATION
 from federation.events.merge import Siblings, conflicting_writes, context_after, merge, pick_winner
 from federation.rules.key_proofs import sign_endorsement
 from federation.rules.streams import ReceivedBatch, get_own_stream
+from federation.state.backlog_holds import BacklogHolds, holds_to_message
 from federation.state.deletions import deletion_context
 from federation.state.state import FederationState
 from federation.state.timestamp_caps import build_cap, can_cap_stream, cap_key
@@ -89,6 +90,7 @@ class Savepoint(NamedTuple):
     size: int
     closed: bool
     repair: bytes = b""
+    holds: BacklogHolds | None = None
 
 
 class _Draft(NamedTuple):
@@ -150,6 +152,8 @@ class Proposal:
         self.request_mark: Savepoint | None = None
         #: The fork repair actions to include in the commit (see `federation.writes.repair`).
         self.repair = event_pb2.LogRepair()
+        #: The backlog holds that replace those of `state`, or None.
+        self._holds: BacklogHolds | None = None
         #: The reason why this controller cannot currently write, or empty if it can.
         self.signing_blocked = blocked_reason(state, identity.origin, identity.domain, signer.key_id)
         #: Terms started by authority records in this commit, which apply to the commit's later writes.
@@ -161,7 +165,19 @@ class Proposal:
     @property
     def is_empty(self) -> bool:
         """Whether the proposal has nothing to commit."""
-        return not (self._drafts or self._received_batches or self._rejected_batches or self.repair.ByteSize())
+        has_batches = self._drafts or self._received_batches or self._rejected_batches
+        return not (has_batches or self.repair.ByteSize()) and self._holds is None
+
+    @property
+    def holds(self) -> BacklogHolds:
+        """The backlog holds, including this commit's changes (see `federation.writes.backlog_holds`)."""
+        return self.state.backlog_holds if self._holds is None else self._holds
+
+    def set_holds(self, holds: BacklogHolds) -> None:
+        """Replaces the backlog holds."""
+        if holds != self.holds:
+            self._holds = holds
+            self.size += holds_to_message(holds).ByteSize() + EVENT_OVERHEAD_BYTES
 
     @property
     def is_full(self) -> bool:
@@ -459,6 +475,7 @@ class Proposal:
             self.size,
             self._closed,
             self.repair.SerializeToString(),
+            self._holds,
         )
 
     def revert(self, savepoint: Savepoint) -> None:
@@ -484,6 +501,7 @@ class Proposal:
         del self._rejected_batches[savepoint.rejected :]
         self.size = savepoint.size
         self._closed = savepoint.closed
+        self._holds = savepoint.holds
         self.repair = event_pb2.LogRepair.FromString(savepoint.repair)
 
     # Receiving events from peers.
@@ -598,5 +616,6 @@ class Proposal:
             quarantined=self._rejected_batches,
             clock=self._clock.read(self._clock_ms),
             repair=self.repair if self.repair.ByteSize() else None,
+            backlog_holds=None if self._holds is None else holds_to_message(self._holds),
         )
         return BuiltCommit(commit.SerializeToString(), commit, prepared_batches)

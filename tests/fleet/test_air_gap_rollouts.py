@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from controller.replica.delivery_hold import HOLD_TIMEOUT_S
 from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import policy_pb2, rollout_pb2
 from tests.fleet.fleet import Controller
@@ -384,9 +383,9 @@ def test_a_site_starts_no_revision_from_a_partly_imported_bundle(
     share_logs_between_replicas(monkeypatch)
     with fail_over_to_standby(island):
         sites.wait(1)
-    sites.wait(HOLD_TIMEOUT_S + 60)
+    sites.wait(120)
     assert not remote.restarts
-    assert "waiting until all volumes" in island.ctl("rollout status global/sip").out
+    assert "held until the rest" in island.ctl("rollout status global/sip").out
 
     island.ctl("bundle import", *other_volumes)
     sites.wait(40)

@@ -10,13 +10,14 @@ from federation.errors import PeerError
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.sync import fork_search
-from federation.sync.effects import Acknowledged, Close, Compare, Deliver, Effect, Ingest, Live, Send
+from federation.sync.effects import Acknowledged, Close, Compare, Deliver, Effect, EndHolds, Ingest, Live, Send
 from federation.sync.link.transport import PeerPath
 from federation.sync.name_claims import receive_on_link
 from federation.sync.outbox import ReadLog
 from federation.sync.phases import SyncPhase
 from federation.sync.session import SyncSession
 from federation.sync.settings import PeerRole, SyncSessionSettings
+from federation.writes.backlog_holds import end_holds, start_holds
 from federation.writes.batch_verification import BatchVerification, verify_batch
 from federation.writes.proposal import Proposal
 from federation.writes.receive import ReceiveResult
@@ -182,6 +183,8 @@ class Endpoint:
                 pending.extend(self._read(effect))
             elif isinstance(effect, Ingest):
                 self._ingest(effect)
+            elif isinstance(effect, EndHolds):
+                self.replica.submit(lambda proposal: end_holds(proposal, self.session.held_links), self._close_on_error)
             elif isinstance(effect, Acknowledged):
                 self._acknowledged(effect)
             elif isinstance(effect, Compare):
@@ -254,7 +257,9 @@ class Endpoint:
         examined = [self._verify_batch(batch) for batch in effect.batches]
 
         def receive(proposal: Proposal) -> list[ReceiveResult]:
-            return [receive_on_link(proposal, scope, verification.batch, verification) for verification in examined]
+            results = [receive_on_link(proposal, scope, verified.batch, verified) for verified in examined]
+            start_holds(proposal, effect.holds)
+            return results
 
         def answer(results: list[ReceiveResult] | None, error: Exception | None) -> None:
             if not self.open:
@@ -287,6 +292,10 @@ class Endpoint:
             self._perform(self.session.on_ingested(streams, effect.size, self._now()))
 
         self.replica.submit(receive, answer)
+
+    def _close_on_error(self, _: None, error: Exception | None) -> None:
+        if self.open and error is not None:
+            self.close(f"the holds were not ended: {error}")
 
     def _may_be_refused(self, stream: StreamId, batch: event_pb2.EventBatch) -> bool:
         """Returns whether rejecting a batch is legitimate.

@@ -15,6 +15,7 @@ from controller.features.commands.outputs import read_delivery
 from controller.features.commands.targets import find_held_targets, find_matching_nodes, forecast_targets
 from controller.features.commands.waits import DeliveryForecaster
 from controller.features.nodes.reads import take_node_snapshot
+from controller.fleet.assignment.backlog_holds import list_last_hold_hlcs
 from controller.fleet.assignment.restore_review import find_last_hold_hlc
 from controller.fleet.commands.cancellations import read_cancellations
 from controller.fleet.commands.delivery import DeliveryTarget
@@ -92,7 +93,7 @@ class CommandService(ServicePart):
         held_changes: list[command_pb2.HeldChange] = []
         if request.action.apply_desired_state.lift_hold and not existing_targets:
             snapshot = await self._take_snapshot(list(nodes_by_domain))
-            nodes_by_domain, held_changes = find_held_targets(snapshot, nodes_by_domain)
+            nodes_by_domain, held_changes = await find_held_targets(snapshot, self._state, nodes_by_domain)
         now_ms = wall_clock_ms()
         forecaster = DeliveryForecaster(self._replica, now_ms)
         latest_delivery_ms = max(
@@ -119,6 +120,7 @@ class CommandService(ServicePart):
         )
         for domain, record in records.items() if held_changes else ():
             record.last_hold_hlc = find_last_hold_hlc(self._state, domain, record.nodes)
+            record.last_backlog_hold_hlcs.update(list_last_hold_hlcs(self._state))
 
         def decide(context: WriteContext) -> None:
             existing_write = context.proposal.winner(Key(next(iter(records)), subject, COMMAND))

@@ -43,7 +43,6 @@ def install(host: Host) -> None:
     host.run_on_leader(PeerLinkRecorder(replica, links))
     if host.config.parent is not None:
         host.run_on_leader(ChildMismatchRecorder(replica, links.verifier))
-        host.run_on_leader(replica.backlog_hold, needs_signing_key=False)
     directory = host.config.controller.data_dir / BUNDLES_DIRECTORY
     key = load_bundle_key(host.config.trust.bundle_key)
     bundles = BundleMethods(

@@ -24,7 +24,7 @@ def install(host: Host) -> None:
     host.serve(rollout_pb2, RolloutMethods(replica), RolloutControl(replica), RolloutReports(replica))
     host.serve(job_pb2, JobMethods(replica))
     host.provide(RolloutSource(partial(classify_nodes, replica)))
-    host.run_on_leader(RolloutReconciler(replica, host.links, host.ledger_handover))
+    host.run_on_leader(RolloutReconciler(replica, host.links))
     host.run_on_leader(ReleasePrefetcher(replica, host.node_links.link_manager, host.payloads))
     if replica.telemetry.is_on:
         gauges = RolloutGauges(replica)

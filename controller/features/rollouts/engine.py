@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from controller.features.rollouts.accounts import has_slots
+from controller.features.rollouts.backlog_holds import find_held_nodes
 from controller.features.rollouts.coalescing import find_write_time_ms
 from controller.features.rollouts.counts import Counts, sum_by_wave
 from controller.features.rollouts.next_record import (
@@ -73,6 +74,7 @@ _NODE_ASPECTS: Final = (
     aspects.DESIRED_STATE,
     aspects.LIFECYCLE,
     aspects.RESTORE_HOLD,
+    aspects.BACKLOG_LIFT,
 )
 
 #: Aspects that can affect every domain rollout: freezes, exceptions to them, and domain ID collisions.
@@ -163,6 +165,8 @@ class Engine:
             changed_domains = applied.authority_domains.union(key.domain for key in keys)
             self._mark_stale(self._state.authority.list_related(changed_domains))
             domain_rollouts += self._all_active()
+        elif applied.holds_changed:
+            domain_rollouts += self._all_active()
         if self._group_waiters and applied.select_keys(aspects.CHANGE_PERMIT):
             domain_rollouts += self._group_waiters
         domains: dict[str, None] = {}
@@ -224,13 +228,7 @@ class Engine:
         return self._get_rollout_with_work(domain_rollout) is not None
 
     def decide(
-        self,
-        domain_rollout: DomainRollout,
-        origin: Origin,
-        now_ms: int,
-        unreachable_children: Collection[str] = (),
-        *,
-        has_partial_import: bool = False,
+        self, domain_rollout: DomainRollout, origin: Origin, now_ms: int, unreachable_children: Collection[str] = ()
     ) -> RolloutDecision | None:
         """Returns the next actions for a domain rollout, or None if the domain rollout has no work. Call `refresh`
         first.
@@ -239,7 +237,6 @@ class Engine:
             domain_rollout: The domain rollout to evaluate.
             origin: This controller and its log incarnation, which identify the slot holder.
             unreachable_children: The child domains that are disconnected.
-            has_partial_import: Whether this controller has imported only a part of its parent's latest bundle.
 
         Raises:
             InvalidWrite: If one of the rollout's node filters is invalid.
@@ -266,7 +263,10 @@ class Engine:
         selection = nodes.select(Snapshot(self._read_model.columns, now_ms, {}), groups=self._read_model.groups)
         if selection.group_limits is not None and selection.awaits_group().any():
             self._group_waiters[domain_rollout] = None
-        tree_view = read_tree_view(state, rollout, unreachable_children, has_partial_import=has_partial_import)
+        tree_view = read_tree_view(state, rollout, unreachable_children)
+        if state.backlog_holds:
+            selection = selection._replace(held_indexes=find_held_nodes(state, rollout, selection))
+            tree_view = replace(tree_view, is_backlog_held=bool(len(selection.held_indexes)))
         local_nodes = self._add_unreported_children(
             selection.summary(nodes.wave_count), rollout, tree_view, selection.snapshot
         )

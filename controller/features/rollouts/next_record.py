@@ -42,6 +42,7 @@ from controller.features.rollouts.sites import (
 from controller.features.rollouts.states import UPDATING
 from controller.features.rollouts.verdict import describe_exceeded_failure_limit
 from controller.features.rollouts.waits import merge_waits, select_blocking_wait
+from controller.fleet.assignment.backlog_holds import AWAITS_BACKLOG
 from controller.fleet.revisions.decisions import MAX_APPLIED_REVISIONS, has_remaining_work
 from controller.fleet.revisions.sites import has_manual_link, list_connected_subtree
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
@@ -56,9 +57,6 @@ from souverix.v1.rollout_pb2 import ROLLOUT_STATE_COMPLETED
 
 #: The maximum number of nodes or domains listed in a status message.
 MAX_EXAMPLES: Final = 3
-
-#: A bundle replays weeks of history, so its remainder can pause or replace the revision that a site sees first.
-_PARTIAL_IMPORT: Final = "waiting until all volumes of the latest bundle, or a newer bundle, are imported"
 
 _HOLDER_REPLACED: Final = (
     "the master-of-record was replaced or restored from a backup, so disconnected domains may still "
@@ -89,8 +87,8 @@ class RolloutTreeView:
     #: Set only in the lead domain: why some nodes are waiting for user action, and which release's digest has changed.
     blocker: str = ""
     changed_release: str = ""
-    #: Whether this controller has imported only a part of its parent's latest bundle.
-    has_partial_import: bool = False
+    #: Whether an incomplete backlog keeps some of the domain's nodes from starting.
+    is_backlog_held: bool = False
 
 
 class AutomaticStop(NamedTuple):
@@ -137,9 +135,7 @@ def slot_holder_id(previous_record: DomainRolloutRecord, state: FederationState,
     return f"{prefix}{state.authority.records[domain].term}"
 
 
-def read_tree_view(
-    state: FederationState, rollout: Rollout, unreachable: Collection[str], *, has_partial_import: bool = False
-) -> RolloutTreeView:
+def read_tree_view(state: FederationState, rollout: Rollout, unreachable: Collection[str]) -> RolloutTreeView:
     """Reads the rollout records of the lead, parent and child domains. `unreachable` lists the disconnected child
     domains.
     """
@@ -183,7 +179,6 @@ def read_tree_view(
         is_hidden_by_collision=_is_hidden_by_collision(state, domain_rollout),
         blocker=_find_blocker(state, rollout) if rollout.is_lead else "",
         changed_release=why_release_changed(state, target) if target else "",
-        has_partial_import=has_partial_import,
     )
 
 
@@ -402,14 +397,14 @@ def _lead(
     if rollout.is_withheld:
         record.reason = "the job is withheld from this site until it has passed all waves upstream"
     elif not (is_blocked or rollout.is_stable):
-        if tree_view.has_partial_import and rollout.site and not record.released_waves:
-            record.reason = _PARTIAL_IMPORT
-        elif sites and not (rollout.site or record.awaited_domains or count_nodes(record.waves, *NODE_STATES)):
+        if sites and not (rollout.site or record.awaited_domains or count_nodes(record.waves, *NODE_STATES)):
             is_untestable = not (pending_sites or record.silent_domains)
             should_promote = is_untestable or has_passed_in_a_site(rollout, sites)
             update = update._replace(should_promote=should_promote, is_for_sites_only=True)
         else:
             update = update._replace(should_promote=advance_waves(record, rollout))
+    if tree_view.is_backlog_held and not is_blocked:
+        record.reason = f"the rollout is {AWAITS_BACKLOG}"
     record.pending_sites = len(pending_sites)
     if pending_sites and (rollout.is_stable or update.is_for_sites_only):
         record.reason = describe_pending_sites(rollout, pending_sites, sites)

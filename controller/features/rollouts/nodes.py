@@ -150,6 +150,8 @@ class RolloutSelection(NamedTuple):
     group_limits: GroupLimits | None = None
     #: The result of `GroupLimits.find_room` for each node's next step. Empty without `group_limits`.
     group_room: Rows = np.empty(0, np.int64)
+    #: The indexes of the nodes that an incomplete backlog keeps from starting.
+    held_indexes: Rows = np.empty(0, np.int64)
 
     def flag_mask(self, name: str) -> Mask:
         """Returns the value of the boolean `NodeClass` field `name` for every node."""
@@ -192,6 +194,7 @@ class RolloutSelection(NamedTuple):
     def startable(self) -> Mask:
         """Returns a mask of the nodes that can start a step now, assuming that enough slots are free."""
         mask = self.in_state("ready") & self.flag_mask("may_step") & ~self.awaits_earlier_wave()
+        mask[self.held_indexes] = False
         if self.group_limits is not None:
             indexes = self._sort_by_priority(mask & self.flag_mask("needs_update"))
             mask[indexes[self.group_limits.is_surplus(self.rows[indexes], self.group_room[indexes])]] = False

@@ -34,7 +34,6 @@ from controller.replica.reconciler import PendingWrite, Reconciler, ReconcileRes
 from controller.replica.replica import Replica
 from controller.scheduling.sliced_scan import iter_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
-from controller.sync.bundle.ledger_handover import LedgerHandover
 from controller.sync.links import Links
 from federation.events import aspects
 from federation.events.identifiers import Key, Origin
@@ -63,6 +62,7 @@ _PROGRESS_ASPECTS: Final = (
     aspects.DELIVERY,
     aspects.DESIRED_STATE,
     aspects.RESTORE_HOLD,
+    aspects.BACKLOG_LIFT,
 )
 
 #: If one of these aspects changes while a node's write is queued, its steps are re-evaluated inside the commit.
@@ -84,23 +84,18 @@ class RolloutReconciler(Reconciler[DomainRollout | str]):
     commit_interval_s = 0.5
     needs_recovery = True
 
-    def __init__(self, replica: Replica, links: Links, handover: LedgerHandover) -> None:
+    def __init__(self, replica: Replica, links: Links) -> None:
         super().__init__(replica)
-        self._handover = handover
         self._engine = Engine(self.state, self.controller_id, replica.nodes)
         self._unreachable_children: dict[str, list[str]] = {}
         #: The domain and assignment outline of each node whose steps can be advanced by a report.
         self._tracked_nodes: dict[str, tuple[str, bytes]] = {}
         self._tracking_since_ms = 0
         self._assignments: dict[str, Assignments] = {}
-        #: The domain rollouts that were last evaluated while a bundle was only partly imported.
-        self._rollouts_awaiting_import: set[DomainRollout] = set()
         links.session_listeners.append(partial(self.queue.add, _LINKS))
 
     async def run(self, journal: Journal) -> None:
         """Runs the reconciler and listens for node read model changes until cancelled."""
-        if parent := self.replica.config.parent:
-            await self._handover.try_load(parent.controller)
         with self.replica.nodes.listen(self._on_rows_changed):
             await super().run(journal)
 
@@ -119,16 +114,14 @@ class RolloutReconciler(Reconciler[DomainRollout | str]):
         if applied.authority_changed or applied.select_keys(aspects.PEER_LINK):
             self.queue.add(_LINKS)
         self.queue.add_all(self._engine.on_commit(applied))
-        # The audit entry of an import is committed after the ledger has recorded its end.
-        if self._rollouts_awaiting_import and not self._has_partial_import():
-            self.queue.add_all(sorted(self._rollouts_awaiting_import))
-            self._rollouts_awaiting_import.clear()
         if self._engine.stale_domains:
             self.queue.scan(self._engine.pop_stale_rollouts)
         if applied.authority_changed or any(map(affects_assignments, applied.non_node_keys())):
             self._assignments.clear()
             self._review_tracked_nodes()
-        elif self._tracked_nodes and any(map(self._has_completed, applied.select_keys(aspects.DOMAIN_ROLLOUT))):
+        elif self._tracked_nodes and (
+            applied.holds_changed or any(map(self._has_completed, applied.select_keys(aspects.DOMAIN_ROLLOUT)))
+        ):
             self._review_tracked_nodes()
         if any(map(self._engine.roles.tracks_steps, applied.authority_domains)):
             self.queue.add(_ALL_NODES)
@@ -182,25 +175,15 @@ class RolloutReconciler(Reconciler[DomainRollout | str]):
         if self._engine.has_work(domain_rollout):
             await self._load_child_histories(domain_rollout)
             unreachable_children.update(await self._check_links(domain_rollout.domain))
-            hold = self.replica.delivery_hold
-            while hold.is_active or not self._engine.refresh(REFRESH_BATCH_ROWS):
+            while not self._engine.refresh(REFRESH_BATCH_ROWS):  # noqa: ASYNC110
                 await asyncio.sleep(0)
-                await hold.wait()
         origin = Origin(self.controller_id, self.replica.incarnation)
-        if has_partial_import := self._has_partial_import():
-            self._rollouts_awaiting_import.add(domain_rollout)
-        decision = self._engine.decide(
-            domain_rollout, origin, wall_clock_ms(), unreachable_children, has_partial_import=has_partial_import
-        )
+        decision = self._engine.decide(domain_rollout, origin, wall_clock_ms(), unreachable_children)
         if decision is None:
             return None
         return (
             partial(self._write, decision=decision) if decision.has_writes else _requeue_delay_s(decision.deadline_ms)
         )
-
-    def _has_partial_import(self) -> bool:
-        parent = self.replica.config.parent
-        return parent is not None and self._handover.ledger.has_partial_import(parent.controller)
 
     async def _load_child_histories(self, domain_rollout: DomainRollout) -> None:
         """Caches each child's view of a new revision in slices. Otherwise, the first decision would build them all."""

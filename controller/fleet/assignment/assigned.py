@@ -38,6 +38,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from functools import cache, cached_property
 
+from controller.fleet.assignment.backlog_holds import HeldEdit, find_node_holds, holds_node, iter_held_edits
 from controller.fleet.assignment.evidence import is_down
 from controller.fleet.assignment.guard import OVERRIDE, RenderedSpec, render, why_version_unverified
 from controller.fleet.assignment.partial_changes import Change, find_hiding_source, find_untested_change
@@ -79,6 +80,7 @@ from controller.fleet.supply.applications import find_application_blocker
 from controller.fleet.supply.installed import ContentMatch, compare_content, to_installed_component
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from federation.events.incarnations import get_start_time_ms
+from federation.state.backlog_holds import BacklogHolds
 from federation.state.state import FederationState
 from souverix.internal.v1.assignment_pb2 import NodePolicyStatus, NodePolicyStatuses, StepComponent, TagSet
 from souverix.v1.node_pb2 import ComponentSpec
@@ -103,6 +105,7 @@ class Assignments:
         self._policies: dict[frozenset[tuple[str, str]], list[PolicyAtRevision]] = {}
         self._merge_cache: dict[tuple[tuple[str, str, str], ...], EffectiveState] = {}
         self._changes: dict[str, Change] = {}
+        self._held_edits: tuple[BacklogHolds, list[HeldEdit]] = (), []
 
     def read_node(self, subject: str) -> AssignedNode:
         """Reads the assignment of a node ("nodes/{id}")."""
@@ -118,6 +121,13 @@ class Assignments:
         if policy not in self._changes:
             self._changes[policy] = find_untested_change(self.histories[policy])
         return self._changes[policy]
+
+    def get_held_edits(self) -> list[HeldEdit]:
+        """Returns the revisions that an incomplete backlog has brought, and that nodes could get without a step."""
+        if (holds := committed_state(self.state_view).backlog_holds) is not self._held_edits[0]:
+            histories = self.histories.values() if holds else ()
+            self._held_edits = holds, [edit for item in histories for edit in iter_held_edits(self.state_view, item)]
+        return self._held_edits[1]
 
     def is_awaiting_replication(self, policy: str, revision_id: str, time_ms: int | None) -> bool:
         """Returns whether this controller is still waiting for a policy revision to be replicated.
@@ -368,6 +378,28 @@ class AssignedNode:
             if self._is_pin_missing(policy):
                 return _build_missing_revision_message(policy, self.pinned_revision(policy))
         return self._describe_wait()
+
+    def find_backlog_held_components(self) -> set[str]:
+        """Returns the components whose assigned spec an incomplete backlog may have changed (`backlog_holds.py`).
+
+        The result can change without a write to the node or its policies, so the read model must not store it.
+        """
+        view, domain, subject = self.state_view, self.domain, self.subject
+        if not committed_state(view).backlog_holds:
+            return set()
+        if holds_node(view, domain, subject, find_node_holds(view, domain, subject)):
+            return set(self.effective.desired.components)
+        return {
+            name
+            for edit in self.assignments.get_held_edits()
+            if edit.pin in ("", self.pinned_revision(edit.policy)) and holds_node(view, domain, subject, edit.holds)
+            for name in edit.list_components(self.declaration)
+            if name in self.effective.desired.components
+        }
+
+    def is_step_held(self, step: Step) -> bool:
+        """Returns whether an incomplete backlog holds a component of a step, whose components change together."""
+        return not self.find_backlog_held_components().isdisjoint(component.name for component in step.components)
 
     def describe_held_changes(self) -> str:
         """Describes what lifting the node's restore hold would change. The result is empty if nothing is held."""

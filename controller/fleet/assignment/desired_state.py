@@ -39,7 +39,7 @@ from controller.fleet.desired.effective import EffectiveState, get_policy_to_fol
 from controller.fleet.domain_rules import effective_drift_correction
 from controller.fleet.lifecycle.transitions import accepts_desired_state
 from controller.fleet.rollouts.exceptions import get_excepted_groups, get_exception_end_times, get_restrictions
-from controller.fleet.state_view import StateView
+from controller.fleet.state_view import StateView, committed_state
 from controller.fleet.supply.platforms import read_node_platform
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.supply.releases import NodeRelease, release_message
@@ -115,7 +115,8 @@ class DesiredStates:
         resolved_action = action_pb2.ResolvedAction.FromString(action.SerializeToString())
         if action.HasField("apply_desired_state"):
             assigned_node = self._read_node(domain, node)
-            names = () if assigned_node.blocker else assigned_node.rendered.components
+            names = set() if assigned_node.blocker else set(assigned_node.rendered.components)
+            names -= _find_backlog_held_names(assigned_node)
             has_spec = bool(assigned_node.blocker or assigned_node.effective.desired.components)
             is_complete = action.apply_desired_state.lift_hold and not has_spec
             repair = action_pb2.ResolvedRepair(components=sorted(names), is_complete=is_complete)
@@ -129,7 +130,7 @@ class DesiredStates:
         not applied yet. With drift correction, it is the whole assigned spec. The state is empty during a freeze or
         outside the maintenance window, but the node still completes an update in progress. A member of a redundancy
         group receives only the changes that a step or its permit covers. A change to a soaking component is withheld,
-        unless it interrupts the soak.
+        unless it interrupts the soak. So is a change from an incomplete backlog.
         """
         assigned_node = self._read_node(domain, node)
         state = self._build_maintained_state(assigned_node, now_ms)
@@ -147,6 +148,7 @@ class DesiredStates:
         domain, names = assigned_node.domain, self._find_components_to_maintain(assigned_node)
         if names is None or assigned_node.blocker:
             return MaintainedState(_EMPTY_CONFIG)
+        names -= _find_backlog_held_names(assigned_node)
         allowed_names, until_ms = self._decide_delivery(assigned_node, names, now_ms)
         if allowed_names is None:
             return self._waiting_state(assigned_node, names, now_ms, until_ms)
@@ -169,6 +171,11 @@ class DesiredStates:
         awaits_report = is_platform_unsupported or has_withheld_components or is_changing(assigned_node.report)
         may_meet_soak = any(soaks) or any(step.interrupts_soak for step in open_steps(assigned_node.record))
         return MaintainedState(config, until_ms, awaits_report or may_meet_soak)
+
+    def is_backlog_held(self, domain: str, node: str) -> bool:
+        """Returns whether `maintained_state` omits components because a sync backlog or bundle is incomplete."""
+        has_holds = committed_state(self._state_view).backlog_holds
+        return bool(has_holds and self._read_node(domain, node).find_backlog_held_components())
 
     def serialize_upcoming_releases(
         self, node: AssignedNode, state: EffectiveState, versions: Mapping[str, str]
@@ -405,6 +412,13 @@ class DesiredStates:
                 component.payload_digest = component.release.content.digest
             elif is_enforced and version:
                 component.release.rejection = f"{name} {version} has no artifact"
+
+
+def _find_backlog_held_names(node: AssignedNode) -> set[str]:
+    """Returns the components that an incomplete backlog holds, and those that are in a step with one of them."""
+    names = node.find_backlog_held_components()
+    held_steps = filter(node.is_step_held, open_steps(node.record)) if names else ()
+    return names.union(component.name for step in held_steps for component in step.components)
 
 
 def _resolve_assigned_release(node: AssignedNode, name: str, version: str) -> NodeRelease | None:

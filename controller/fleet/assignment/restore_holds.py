@@ -114,7 +114,7 @@ class UnexplainedComponent(NamedTuple):
         """Describes what lifting the hold would change, as in "sip from version 3.0 to 1.0"."""
         if self.lost_labels and is_assigned(self.state, spec):
             return f"the files of {self.state.name} that use the label {' or '.join(self.lost_labels)}"
-        return _describe_spec_change(self.state, spec)
+        return describe_spec_change(self.state, spec)
 
     def explain_hold(self, spec: node_pb2.ComponentSpec | None) -> str:
         """Returns the reason that users see if the component is held with the assigned `spec`."""
@@ -168,7 +168,8 @@ def is_assigned(state: node_pb2.ComponentState, spec: node_pb2.ComponentSpec | N
     return state.applied_spec_digest == compute_spec_digest(spec) or get_declared_content(state).matches_spec(spec)
 
 
-def _describe_spec_change(state: node_pb2.ComponentState, spec: node_pb2.ComponentSpec | None) -> str:
+def describe_spec_change(state: node_pb2.ComponentState, spec: node_pb2.ComponentSpec | None) -> str:
+    """Describes what delivering `spec` would change in a component, as in "sip from version 3.0 to 1.0"."""
     content, name = get_declared_content(state), state.name
     version = content.version or state.version or "unknown"
     if spec is not None and spec.updater in REMOVALS:

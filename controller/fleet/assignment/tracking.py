@@ -224,7 +224,7 @@ class _StepTracker:
             self._deadlines_ms.append(max(live_since_ms, start_ms) + evidence.REACTION_MS)
         if self._withdraw_if_needed(step, link, live_since_ms):
             return None
-        is_postponed = self._is_postponed(step) or self._awaits_soak(step)
+        is_postponed = self._is_postponed(step) or self._awaits_soak(step) or self._awaits_backlog(step)
         if step.state == StepPhase.DRAINING.value:
             if not is_postponed:
                 return StepObservation.DRAIN_ENDED
@@ -264,6 +264,10 @@ class _StepTracker:
     def _awaits_soak(self, step: Step) -> bool:
         """Returns whether the node is postponing a step until the soak of an earlier update has ended."""
         return step.state in AWAITING_RESULT and find_awaited_soak(self._node, step, self._now_ms) is not None
+
+    def _awaits_backlog(self, step: Step) -> bool:
+        """Returns whether the controller withholds a step until the rest of a sync backlog or bundle has arrived."""
+        return step.state in AWAITING_RESULT and self._node.is_step_held(step) and not self._has_started(step)
 
     def _has_started(self, step: Step) -> bool:
         """Returns whether the node's report shows that a policy step is past the point where it can be withdrawn."""

@@ -50,6 +50,7 @@ UNAUDITED_ASPECTS: Final = frozenset(
         aspects.NODE_ASSIGNMENT,
         aspects.CHANGE_PERMIT,
         aspects.RESTORE_HOLD,
+        aspects.BACKLOG_LIFT,
         aspects.LIMIT_ACK,
         aspects.REPORT_STALL,
         aspects.POLICY_HISTORY,

@@ -56,6 +56,9 @@ RESULT_GRACE_MS: Final = 60_000
 #: Reason code for a delivery whose lane has no room.
 WAITS_FOR_EARLIER: Final = "WAITS_FOR_EARLIER_COMMANDS"
 
+#: Reason code for a delivery whose command has arrived with an incomplete sync backlog or bundle.
+WAITS_FOR_BACKLOG: Final = "WAITS_FOR_BACKLOG"
+
 #: Maximum number of node turns or effects per tick. Keeps commits small, so that other writes are not delayed.
 MAX_WORK_PER_TICK = 256
 
@@ -273,6 +276,8 @@ class _Turn:
     #: or a window that opens during the turn would let the later command go first.
     verdicts: dict[tuple[bool, str | None], bool] = field(default_factory=dict)
     has_recheck: bool = False
+    #: The controllers that have issued a held change. Their later changes wait too, to keep their order.
+    held_issuers: set[str] = field(default_factory=set)
     #: The redundancy group that denies the node a permit, or an empty string. None until a command has requested one.
     blocking_group: str | None = None
 
@@ -296,6 +301,7 @@ class Deliverer:
         may_change: Returns whether constraints, freezes and the command's job, if any, allow a change to a node.
         awaits_permit: Returns whether a command lacks a permit from the node's redundancy group.
         find_blocking_group: Returns the name of the redundancy group that denies that permit, or an empty string.
+        is_held: Returns whether an incomplete backlog holds a command for a node. Report the end as `ChangeAllowed`.
         has_recovered: False while a rolled-back log may still recover lost events. Until then, only a node's answer can
             finish a delivery. Create a new deliverer when this value changes.
     """
@@ -310,6 +316,7 @@ class Deliverer:
         may_change: Callable[[CommandForNodes, str], bool] = lambda command, node: True,
         awaits_permit: Callable[[CommandForNodes, str], bool] = lambda command, node: False,
         find_blocking_group: Callable[[CommandForNodes, str], str] = lambda command, node: "",
+        is_held: Callable[[CommandForNodes, str], bool] = lambda command, node: False,
         *,
         has_recovered: bool = True,
     ) -> None:
@@ -319,6 +326,7 @@ class Deliverer:
         self._may_change = may_change
         self._awaits_permit = awaits_permit
         self._find_blocking_group = find_blocking_group
+        self._is_held = is_held
         self._fencing_token = fencing_token
         self._rewound_ms = rewound_ms
         self._random = random_fraction
@@ -582,6 +590,10 @@ class Deliverer:
             and (reason := self._find_rejection(command, node))
         ):
             yield from self._transition(open_delivery, DeliveryTrigger.REJECT, now_ms, reason)
+        elif self._is_held(command, node) or (lane.changes_node and command.issuing_controller in turn.held_issuers):
+            if lane.changes_node:
+                turn.held_issuers.add(command.issuing_controller)
+            yield from self._wait(open_delivery, WAITS_FOR_BACKLOG)
         elif not command.is_supported:
             yield from self._wait(open_delivery, "CONTROLLER_TOO_OLD")
         elif command.job and not self._may_change(command, node):

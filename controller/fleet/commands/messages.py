@@ -76,6 +76,8 @@ class CommandForNodes:
     issuer_certificate: records_pb2.IssuerCertificate = field(default_factory=records_pb2.IssuerCertificate)
     agent_key_resets: Mapping[str, int] = field(default_factory=dict)
     last_hold_hlc: int = 0
+    last_backlog_hold_hlcs: Mapping[str, int] = field(default_factory=dict)
+    issuing_controller: str = ""
 
     @property
     def needs_permission(self) -> bool:
@@ -129,6 +131,8 @@ def command_from_record(domain: str, record: records_pb2.CommandRecord, hlc: int
         issuer_certificate=record.issuer_certificate,
         agent_key_resets=record.agent_key_resets,
         last_hold_hlc=record.last_hold_hlc,
+        last_backlog_hold_hlcs=record.last_backlog_hold_hlcs,
+        issuing_controller=record.issuing_controller,
     )
 
 

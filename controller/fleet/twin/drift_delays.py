@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.fleet.assignment.assigned import AssignedNode
+from controller.fleet.assignment.backlog_holds import AWAITS_BACKLOG
 from controller.fleet.assignment.record import open_steps
 from controller.fleet.assignment.redundancy_groups import find_group, find_group_rule, read_permit
 from controller.fleet.assignment.soaks import check_soaks, find_awaited_soak, find_step_soak, find_withheld_edits
@@ -44,6 +45,10 @@ def _iter_assignment_delays(drift: NodeDrift) -> Iterator[DriftDelay]:
         reason = drift_pb2.DELAY_REASON_HELD if component in drift.held else drift_pb2.DELAY_REASON_GUARDED
         yield DriftDelay(reason=reason, message=message, fields=fields)
     unassigned_drift = [item for item in unassigned_drift if item.governed.component not in drift.guarded]
+    held_names = node.find_backlog_held_components()
+    if fields := [item.field for item in drift.objects if item.governed.component in held_names]:
+        yield DriftDelay(reason=drift_pb2.DELAY_REASON_HELD, message=f"the change is {AWAITS_BACKLOG}", fields=fields)
+    unassigned_drift = [item for item in unassigned_drift if item.governed.component not in held_names]
     soaks = check_soaks(node, drift.now_ms).awaited
     for step in open_steps(node.record):
         if soak := find_awaited_soak(node, step, drift.now_ms):

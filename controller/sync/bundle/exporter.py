@@ -28,7 +28,9 @@ from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, StreamId
 from federation.events.incarnations import without_placeholder
 from federation.rules.key_proofs import KeyName, collect_endorsements
+from federation.state.backlog_holds import holds_to_message
 from federation.state.data_policy import BLOBS, restricting_domain
+from federation.sync.backlog_holds import list_bundle_holds
 from federation.sync.bundles import BundleSelection, stream_positions
 from federation.sync.grants import read_grant
 from federation.sync.state_diff import iter_listing
@@ -122,6 +124,8 @@ class BundleExporter:
             self._writer.put_grant(await search_log(self._replica, search))
             digests = await self._payloads.list_complete()
             self.manifest.stored_payloads.extend(digests[:MAX_LISTED_PAYLOADS])
+        elif peer is not AUDITOR_PEER:
+            self._put_holds()  # The writer reserves space for the manifest in every volume.
         for payload in self._options.payloads.included:
             await self._put_payload(payload.digest)
         await self._put_sboms()
@@ -131,6 +135,7 @@ class BundleExporter:
         state_report = self._build_state_report()
         if not (peer.is_parent or peer is AUDITOR_PEER):
             self.histories = histories_on_path(self._replica.state, peer.domain)
+            self._put_holds()  # More events may have arrived while the payloads were written.
         # Selected batches are compressed and written while the next part of the log is read.
         write_task = asyncio.create_task(self._write([]))
         try:
@@ -150,6 +155,11 @@ class BundleExporter:
         if (wanted_feeds := self._options.wanted_feeds) is not None and wanted_feeds.feeds:
             await asyncio.to_thread(self._writer.put_wanted_feeds, wanted_feeds)
         return await asyncio.to_thread(self._writer.finish)
+
+    def _put_holds(self) -> None:
+        scope = get_link_scope(self._replica.config, self._replica.state, self._options.peer.controller)
+        holds = list_bundle_holds(scope, self._options.peer_positions)
+        self.manifest.backlog_holds.CopyFrom(holds_to_message(holds))
 
     def _build_state_report(self) -> StateReport | None:
         options, replica = self._options, self._replica

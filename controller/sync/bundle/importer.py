@@ -12,7 +12,8 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import aclosing, nullcontext
+from contextlib import aclosing
+from dataclasses import replace
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -47,10 +48,12 @@ from federation.events.clock import hlc_to_ms
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.rules.root_key_rotation import RootChainMismatch
+from federation.state.backlog_holds import BacklogHolds, holds_from_message
 from federation.sync.bundle_forks import BundleForkDetector
 from federation.sync.bundles import BatchStatus, BundleChecker, SecondPassVerifier, clamp_peer_positions
 from federation.sync.link_scope import LinkScope
 from federation.sync.name_claims import receive_on_link
+from federation.writes.backlog_holds import end_holds, start_holds
 from federation.writes.proposal import Proposal
 from federation.writes.receive import ReceiveResult, is_stream_full
 from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
@@ -175,6 +178,8 @@ class BundleImporter:
         self._full_streams: set[StreamId] = set()
         #: True if the current pass could not store some events of another stream.
         self._has_gap = False
+        #: The holds that a parent has announced for the volume's events, starting with that of the bundle itself.
+        self._holds: BacklogHolds = ()
         self._replica = replica
         self._blobs = blobs
         self._payloads = payloads
@@ -219,25 +224,23 @@ class BundleImporter:
             if peer.is_parent:
                 owners = (ContentClaim(owner.domain, owner.digest) for owner in manifest.payload_owners)
                 await self._blobs.owners.uploaded.add(owners)
+                self._holds = _read_holds(manifest, awaits_volumes=bool(result.missing_volumes))
             if result.outcome == controller_pb2.IMPORT_OUTCOME_VALID:
                 self.phase, self.bytes_processed = controller_pb2.IMPORT_PHASE_APPLYING, 0
                 result.outcome = controller_pb2.IMPORT_OUTCOME_INTERRUPTED
                 await self._payloads.ensure_space(result.payloads)
-                if has_parent_events := peer.is_parent and checker.new_events > 0:
-                    await asyncio.to_thread(self._ledger.record_import_start, manifest)
                 if before_applying is not None and peer.is_parent:
                     await before_applying(result)
                 contents = reader.contents(self._private_key)
                 for part in manifest.payloads:
                     await self._store_payload(reader, contents, part)
-                with self._replica.delivery_hold.start_after(self._ledger) if has_parent_events else nullcontext():
-                    await self._apply(reader, contents, scope, checker, result)
+                await self._apply(reader, contents, scope, checker, result)
                 result.outcome = controller_pb2.IMPORT_OUTCOME_APPLIED
                 del result.payloads[:]
                 result.payloads.extend(await self._stat_payloads(manifest))
             await run_uninterrupted(self._acknowledge(manifest, reader.key_id, result))
-            if peer.is_parent and not self._ledger.has_partial_import(peer.controller):
-                self._replica.delivery_hold.release(self._ledger)
+            if self._holds and self._state.backlog_holds and not result.missing_volumes:
+                await run_uninterrupted(self._end_holds())
             await self._verify_state(reader)
         if peer.is_parent:
             completed_digests = {
@@ -245,6 +248,12 @@ class BundleImporter:
             }
             self.feed_packs = [digest for digest in manifest.feed_packs if digest in completed_digests]
         return result
+
+    async def _end_holds(self) -> None:
+        """Ends the holds that a completely imported bundle has made obsolete."""
+        own_hold, *inherited_holds = self._holds
+        held_links = {hold.link for hold in inherited_holds}
+        await self._replica.journal().submit(lambda proposal: end_holds(proposal, held_links, own_hold.start_hlc))
 
     async def _record_incomplete(self, peer: BundlePeer, forked_streams: Iterable[StreamId] = ()) -> None:
         await asyncio.to_thread(
@@ -541,12 +550,14 @@ class BundleImporter:
                 )
 
         def receive(proposal: Proposal) -> list[_BatchResult]:
-            return [
+            results = [
                 _BatchResult(
                     stream_from_message(batch.stream), receive_on_link(proposal, scope, batch, verification), new_events
                 )
                 for batch, verification, new_events in verified_batches
             ]
+            start_holds(proposal, self._holds)
+            return results
 
         return await (self._dry_run or self._replica.journal()).submit(receive)
 
@@ -618,6 +629,14 @@ class BundleImporter:
         )
         if self._is_incomplete:
             await asyncio.to_thread(self._ledger.record_incomplete_bundle, manifest.exporter, self._now_ms)
+
+
+def _read_holds(manifest: bundle_pb2.Manifest, *, awaits_volumes: bool) -> BacklogHolds:
+    try:
+        holds = holds_from_message(manifest.backlog_holds)
+    except InvalidWrite as error:
+        raise InvalidBundle(BundleErrorReason.MALFORMED, str(error)) from error
+    return *(replace(hold, awaits_volumes=awaits_volumes) for hold in holds[:1]), *holds[1:]
 
 
 def _build_batch_error(status: BatchStatus, peer: BundlePeer, stream: StreamId, details: str = "") -> ServiceError:

@@ -47,7 +47,7 @@ _IMPORT_FIELDS = FieldMask(
 )
 
 #: The fields about an unfinished import. Only the last leader knows their current values.
-_PROGRESS_FIELDS = FieldMask(paths=["partial_import_counter", "imported_volumes", "incomplete_bundle_time"])
+_PROGRESS_FIELDS = FieldMask(paths=["imported_volumes", "incomplete_bundle_time"])
 
 
 class BundleLedger:
@@ -87,11 +87,6 @@ class BundleLedger:
             and peer.imported_incarnation == manifest.incarnation
             and peer.imported_counter == manifest.counter
         )
-
-    def has_partial_import(self, controller: str) -> bool:
-        """Returns whether `controller` is the parent, and only a part of its latest bundle has been imported."""
-        peer = self._load_peers().get(controller)
-        return peer is not None and peer.partial_import_counter > 0
 
     def rejected_versions(self, controller: str) -> list[bundle_pb2.RejectedVersion]:
         """Returns the stream forks that a child must discard, based on its most recently imported bundle."""
@@ -144,18 +139,12 @@ class BundleLedger:
                 peer.imported_key_id = peer.imported_incarnation = ""
                 peer.imported_counter = 0
                 peer.ClearField("imported_create_time")
-                peer.ClearField("partial_import_counter")
 
     def record_export(self, manifest: bundle_pb2.Manifest) -> None:
         """Records that a bundle was exported for a peer."""
         peer = self._get_or_create_peer(manifest.audience)
         peer.export_time.CopyFrom(manifest.create_time)
         peer.exported_incarnation, peer.exported_counter = manifest.incarnation, manifest.counter
-        self._save()
-
-    def record_import_start(self, manifest: bundle_pb2.Manifest) -> None:
-        """Records that an export is partly imported, until `record_import` has seen all of its volumes."""
-        self._get_or_create_peer(manifest.exporter).partial_import_counter = manifest.counter
         self._save()
 
     def record_incomplete_bundle(self, controller: str, now_ms: int, forked_streams: Collection[StreamId] = ()) -> None:
@@ -239,9 +228,6 @@ class BundleLedger:
         peer.ClearField("incomplete_bundle_time")
         if manifest.volumes > 1:
             _record_volume(peer, manifest)
-        is_complete = len({manifest.volume, *self.imported_volumes(manifest)}) == manifest.volumes
-        if is_complete and manifest.counter >= peer.partial_import_counter:
-            peer.ClearField("partial_import_counter")
         for stream, sequence in positions.items():
             peer_positions[stream] = max(sequence, peer_positions.get(stream, 0))
         for fork in peer.rejected_versions:

@@ -41,8 +41,6 @@ class LedgerHandover:
         for peer, domain in link_domains.items():
             if has_manual_link(state.authority, domain):
                 await self.try_load(peer)
-                if self.ledger.has_partial_import(peer):
-                    self._replica.delivery_hold.start(self.ledger)
         await asyncio.Event().wait()
 
     async def try_load(self, peer: str) -> bool:

@@ -135,8 +135,9 @@ async def _run_script(workers: Workers, invocation: Invocation) -> script_pb2.Sc
 def _check_repair(action: action_pb2.ResolvedAction) -> None:
     if held_names := action.apply_desired_state.held_components:
         raise CommandRejected(
-            f"{' and '.join(held_names)} {'is' if len(held_names) == 1 else 'are'} held after a restore; let the "
-            "controller catch up, or add --lift-hold to apply the assigned state even if that undoes a lost change"
+            f"{' and '.join(held_names)} {'is' if len(held_names) == 1 else 'are'} held after a restore or an "
+            "incomplete sync; let the controller catch up, or add --lift-hold to apply the assigned state even if it "
+            "is outdated"
         )
     if not (action.apply_desired_state.components or action.apply_desired_state.is_complete):
         raise CommandRejected(

@@ -7,6 +7,7 @@ import pytest
 from tests.fleet.fleet import Fleet
 from tests.fleet.ground_truth.commands.history import run_command_history
 from tests.fleet.ground_truth.commands.world import CommandWorld
+from tests.fleet.ground_truth.contacts import ContactWorld, run_contact_history
 from tests.fleet.ground_truth.history import run_history, run_theft_history
 from tests.fleet.ground_truth.world import World
 
@@ -28,3 +29,7 @@ def test_a_theft_is_contained(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, see
 
 def test_commands_follow_the_rules(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     run_command_history(CommandWorld(fleet, monkeypatch), seed)
+
+
+def test_no_node_acts_on_a_withdrawn_change(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    run_contact_history(ContactWorld(fleet, monkeypatch), seed)

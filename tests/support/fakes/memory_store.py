@@ -137,6 +137,7 @@ def state_contents(state: FederationState) -> dict[str, object]:
     """Returns the content of a state in a form that can be compared."""
     return {
         "table": dict(state.table.items()),
+        "backlog holds": state.backlog_holds,
         "subjects": {kind: sorted(subjects) for kind, subjects in state.table.subjects.items()},
         "domains": {s: sorted(state.table.find_domains(s)) for _, s in state.table.iter_all_subjects()},
         "streams": {

@@ -10,12 +10,14 @@ from federation.events.aspects import NODE_SPEC, POLICY
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key
 from federation.sync import fork_search
-from federation.sync.effects import Acknowledged, Close, Compare, Deliver, Effect, Ingest, Live, Send
+from federation.sync.effects import Acknowledged, Close, Compare, Deliver, Effect, EndHolds, Ingest, Live, Send
 from federation.sync.name_claims import receive_on_link
 from federation.sync.outbox import ReadLog
 from federation.sync.session import SyncSession
 from federation.sync.settings import PeerRole, SyncSessionSettings
 from federation.sync.verification import PeerVerification
+from federation.writes.backlog_holds import end_holds, start_holds
+from federation.writes.proposal import Proposal
 from federation.writes.receive import ReceiveResult
 from federation.writes.repair import adopt
 from souverix.internal.v1 import event_pb2, sync_pb2
@@ -94,6 +96,8 @@ class SessionEnd:
                     self.held.append(effect)
                 else:
                     self.ingest(effect)
+            elif isinstance(effect, EndHolds):
+                self.controller.submit(lambda proposal: end_holds(proposal, self.session.held_links))
             elif isinstance(effect, Acknowledged):
                 self.acknowledged.append(effect)
             elif isinstance(effect, Compare):
@@ -147,9 +151,13 @@ class SessionEnd:
     def ingest(self, effect: Ingest) -> None:
         """Commits received batches, and tells the session."""
         scope = self.session.scope
-        results = self.controller.submit(
-            lambda proposal: [receive_on_link(proposal, scope, batch) for batch in effect.batches]
-        )
+
+        def receive(proposal: Proposal) -> list[ReceiveResult]:
+            results = [receive_on_link(proposal, scope, batch) for batch in effect.batches]
+            start_holds(proposal, effect.holds)
+            return results
+
+        results = self.controller.submit(receive)
         self.results += results
         for batch, result in zip(effect.batches, results, strict=True):
             if result is ReceiveResult.KEY_AWAITED:

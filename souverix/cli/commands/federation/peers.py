@@ -302,6 +302,8 @@ def status(session: Session, domain: str) -> None:
             styled("in recovery mode after a restore", "red"),
             "next: souverixctl federation confirm-membership --dry-run",
         )
+    if controller_status.backlog_hold:
+        session.output.line(styled(f"incomplete sync: the controller {controller_status.backlog_hold}", "yellow"))
     if controller_status.leader:
         session.output.line(
             f"lease {format_lease(controller_status)}", f"fencing token {controller_status.fencing_token}"

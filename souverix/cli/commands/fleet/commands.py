@@ -319,8 +319,9 @@ def refresh_inventory(session: Session, **option_values: Any) -> None:
 @group.command("apply-desired")
 @option(
     "--lift-hold",
-    "Select only the nodes that are held after a restore, and give them their assigned state, even if that undoes a "
-    "lost change. Shows what will change, and always asks for confirmation. Requires the domain-admin role.",
+    "Select only the nodes that are held after a restore or an incomplete sync, and give them their assigned state "
+    "and their held commands, even if these are outdated. Shows what will change, and always asks for confirmation. "
+    "Requires the domain-admin role.",
 )
 @_issue_options
 @yes_option

@@ -132,7 +132,7 @@ async def test_queued_draft_writes_nothing_after_an_authority_transfer(controlle
     await add_nodes(controller, "n1")
     with patch.object(Engine, "write", return_value=None):
         await start_rollout(controller)
-        reconciler = RolloutReconciler(replica, Links(), controller.host.ledger_handover)
+        reconciler = RolloutReconciler(replica, Links())
         draft = await reconciler.reconcile(domain_rollout)
     assert callable(draft)
     with patch.object(replica.state.authority, "is_master_of_record", return_value=False):

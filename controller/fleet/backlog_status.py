@@ -1,0 +1,123 @@
+"""Describes what a controller's backlog holds delay (`controller/fleet/assignment/backlog_holds.py`)."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Final
+
+from controller.fleet.assignment.assigned import Assignments
+from controller.fleet.assignment.backlog_holds import find_holds, find_rollout_holds, holds_node
+from controller.fleet.assignment.restore_holds import describe_spec_change
+from controller.fleet.commands.cancellations import read_cancellations
+from controller.fleet.commands.delivery import DeliveryTarget
+from controller.fleet.commands.messages import get_delivery
+from controller.fleet.rollouts.domain_rollouts import DomainRollout, domain_rollouts_in
+from controller.fleet.rollouts.jobs import read_job
+from controller.fleet.state_view import summarize_names
+from federation.events.aspects import COMMAND
+from federation.events.identifiers import Key, Lane
+from federation.state.backlog_holds import BacklogHold, count_missing_events
+from federation.state.state import FederationState
+from souverix.formatting import format_count
+from souverix.v1 import command_pb2
+
+#: Maximum number of names in a description.
+MAX_LISTED_NAMES: Final = 3
+
+_UNSENT_STATES: Final = (command_pb2.DELIVERY_STATE_UNSPECIFIED, command_pb2.DELIVERY_STATE_PENDING)
+
+
+class HeldWork:
+    """The commands, rollouts and edits that are held in one domain. Create a new instance after every commit."""
+
+    def __init__(self, state: FederationState, domain: str) -> None:
+        self._state, self._domain = state, domain
+        self._assignments = Assignments(state, domain)
+        #: The names of the held commands, by node ID.
+        self._commands: dict[str, list[str]] = defaultdict(list)
+        for subject in state.table.commands.list_unfinished(domain):
+            for node in self._iter_waiting_nodes(subject):
+                self._commands[node].append(subject)
+        #: The holds of each held rollout, by the name of its policy or job.
+        self._rollouts = {
+            rollout.name: holds for rollout in domain_rollouts_in(state, domain) if (holds := self._find_holds(rollout))
+        }
+
+    def list_names(self) -> set[str]:
+        """Returns the resource names of the held commands, policies and jobs."""
+        commands = (name for names in self._commands.values() for name in names)
+        return {*commands, *self._rollouts, *(edit.policy for edit in self._assignments.get_held_edits())}
+
+    def describe_lift(self, node_id: str) -> str:
+        """Describes what lifting the holds would change on a node, or returns an empty string if nothing is held."""
+        node = self._assignments.read_node(f"nodes/{node_id}")
+        specs, held_names = node.effective.desired.components, node.find_backlog_held_components()
+        changes = [
+            describe_spec_change(node.report.get_component_state(name), specs[name])
+            for name in sorted(held_names & node.unapplied_components())
+        ]
+        released = self._commands.get(node_id, []) + [
+            f"the rollout of {name}"
+            for name, holds in self._rollouts.items()
+            if holds_node(self._state, self._domain, node.subject, holds)
+            and not (name in self._assignments.staged and node.holds_target(name))
+        ]
+        if not released:
+            return " and ".join(changes)
+        summary = summarize_names(released, MAX_LISTED_NAMES)
+        return f"{' and '.join(changes) or 'no component yet'}, and releases {summary}"
+
+    def _iter_waiting_nodes(self, subject: str) -> Iterator[str]:
+        state, domain = self._state, self._domain
+        holds = find_holds(state, [Key(domain, subject, COMMAND)])
+        if not holds or (cancellations := read_cancellations(state, domain, subject)).for_all is not None:
+            return
+        record = COMMAND.require(state, domain, subject)
+        for node in set(record.nodes) - cancellations.nodes:
+            delivery = get_delivery(state, DeliveryTarget(domain, record.command_id, node))
+            is_unsent = delivery is None or delivery.state in _UNSENT_STATES
+            if is_unsent and holds_node(state, domain, f"nodes/{node}", holds):
+                yield node
+
+    def _find_holds(self, rollout: DomainRollout) -> set[BacklogHold]:
+        if history := self._assignments.staged.get(rollout.name):
+            return find_rollout_holds(self._state, rollout, (revision.rollout for revision in history.revisions))
+        job = read_job(self._state, rollout.name, self._domain) if rollout.is_job else None
+        return find_rollout_holds(self._state, rollout, [job.rollout]) if job else set()
+
+
+def list_domains_to_check(state: FederationState) -> list[str]:
+    """Returns the domains in which this controller may be holding something."""
+    return sorted(state.authority.find_domains_represented_by(state.controller)) if state.backlog_holds else []
+
+
+def describe_holds(state: FederationState, names: set[str]) -> str:
+    """Describes what is held and what is missing, or returns an empty string if nothing is held.
+
+    `names` is the union of `HeldWork.list_names` for the result of `list_domains_to_check`.
+    """
+    commands = sorted(name for name in names if name.startswith("commands/"))
+    held = []
+    if commands:
+        held.append(f"{format_count(len(commands), 'command')} ({summarize_names(commands, MAX_LISTED_NAMES)})")
+    if sources := sorted(names.difference(commands)):
+        held.append(f"the changes to {summarize_names(sources, MAX_LISTED_NAMES)}")
+    if domains := sorted(_find_domains_with_held_state(state).intersection(list_domains_to_check(state))):
+        held.append(f"any edits of single nodes in {summarize_names(domains, MAX_LISTED_NAMES)}")
+    if not (held and state.backlog_holds):
+        return ""
+    event_count = count_missing_events(state.backlog_holds, state.received)
+    missing = [format_count(event_count, "event")] if event_count else []
+    if any(hold.awaits_volumes for hold in state.backlog_holds):
+        missing.append("some volumes of a bundle")
+    return f"holds {', and '.join(held)}, because it still lacks {' and '.join(missing)}"
+
+
+def _find_domains_with_held_state(state: FederationState) -> set[str]:
+    return {
+        stream.domain
+        for hold in state.backlog_holds
+        for stream, span in hold.spans.items()
+        if stream.lane is Lane.STATE and state.received(stream) >= span[0]
+    }
