@@ -6,10 +6,18 @@ import errno
 import os
 import secrets
 import stat
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 #: The number of random bytes in a temporary file's suffix.
 _TOKEN_BYTES = 8
+
+#: The size of a trial write. It exceeds that of a token, a key or a certificate chain.
+_PROBE_BYTES = 64 * 1024
+
+#: The errors with which file systems such as FAT32 and exFAT reject a hard link.
+_NO_HARD_LINKS = (errno.EPERM, errno.ENOTSUP, errno.ENOSYS)
 
 
 def write_durably(path: Path, data: bytes, *, private: bool = False, replace: bool = True) -> None:
@@ -19,8 +27,29 @@ def write_durably(path: Path, data: bytes, *, private: bool = False, replace: bo
         path: The destination file.
         data: The complete new content.
         private: Whether to use mode 0600 instead of 0644.
-        replace: If false, an existing file causes `FileExistsError`.
+        replace: If false, an existing file causes `FileExistsError`. On a file system without hard links, a crash can
+            then leave an empty file.
     """
+    with _write_temporary_file(path, data, private=private) as temp_path:
+        if replace:
+            temp_path.replace(path)
+        else:
+            _publish_exclusively(temp_path, path)
+    sync_directory(path.parent)
+
+
+def probe_write(path: Path) -> None:
+    """Raises `OSError` unless a small file can be written at `path`. Does not touch `path` itself.
+
+    Only a real write detects a full disk, a write-protected drive, and a name that the file system forbids.
+    """
+    with _write_temporary_file(path, bytes(_PROBE_BYTES), private=True):
+        pass
+
+
+@contextmanager
+def _write_temporary_file(path: Path, data: bytes, *, private: bool) -> Iterator[Path]:
+    """Writes and syncs a temporary file next to `path`, yields its path, and deletes it if it is still there."""
     temp_path = path.with_name(f".{path.name}.{secrets.token_hex(_TOKEN_BYTES)}")
     descriptor = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if private else 0o644)
     try:
@@ -28,13 +57,24 @@ def write_durably(path: Path, data: bytes, *, private: bool = False, replace: bo
             file.write(data)
             file.flush()
             os.fsync(file.fileno())
-        if replace:
-            temp_path.replace(path)
-        else:
-            path.hardlink_to(temp_path)  # Unlike a rename, this fails if the file exists.
+        yield temp_path
     finally:
         temp_path.unlink(missing_ok=True)
-    sync_directory(path.parent)
+
+
+def _publish_exclusively(temp_path: Path, path: Path) -> None:
+    """Makes a temporary file available at `path`. Unlike a rename, raises `FileExistsError` if that name is taken."""
+    try:
+        path.hardlink_to(temp_path)
+    except OSError as error:
+        if error.errno not in _NO_HARD_LINKS:
+            raise
+        path.touch(mode=0o600, exist_ok=False)  # Claims the name, so that the rename replaces nobody else's file.
+        try:
+            temp_path.replace(path)
+        except OSError:
+            path.unlink()
+            raise
 
 
 def make_private_directory(path: Path) -> None:

@@ -17,7 +17,7 @@ from controller.replica.data_format import check_data_format
 from controller.scheduling.steady_clock import utc_now
 from souverix.settings.commands import StrictCommand
 from souverix.settings.options import option
-from souverix.trust.files import IDENTITY_FILE, write_identity, write_roots
+from souverix.trust.files import IDENTITY_FILE, require_writable, write_identity, write_roots
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, to_pem
 
@@ -54,12 +54,13 @@ def issue_user_command(name: str, config: Path, out: Path) -> None:
                 f"controller {settings.controller.id} has never run on this host, so the issuance "
                 "cannot be audited; start the controller first"
             )
+        out.mkdir(mode=0o700, parents=True, exist_ok=True)
+        require_writable(out / IDENTITY_FILE)
         current_credentials = credentials.current
         # The service user can write the key store, so root must not load a PKCS#11 module specified there.
         with find_service(config).as_user():
             leaf = ca.issue(key.public_key(), Kind.USER, name, now)
             queue_for_audit(settings.controller.data_dir, leaf)
-        out.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_roots(out, current_credentials.roots)
         write_identity(out, to_pem(key), (leaf, *ca.intermediates))
     click.echo(f"souverixctl --tls {out} --server-name {current_credentials.controller_name()} --server HOST:PORT")

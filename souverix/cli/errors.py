@@ -7,8 +7,9 @@ from collections.abc import Mapping
 from souverix.cli.exit_codes import ExitCode
 from souverix.client import StatusCode
 from souverix.client.errors import ApiError, BadInput, ClientError, WaitedTooLong
+from souverix.formats.bundle.errors import BundleErrorReason
 from souverix.join.errors import JoinRejected, JoinUnavailable
-from souverix.trust.errors import FilesUnusable, KeyUnavailable, KeyUnreadable, NameInvalid, TrustError
+from souverix.trust.errors import FilesUnusable, FileUnwritable, KeyUnavailable, KeyUnreadable, NameInvalid, TrustError
 
 _EXIT_CODES: Mapping[object, ExitCode] = {
     BadInput: ExitCode.USAGE,
@@ -73,6 +74,9 @@ class _Unavailable(ClientError):
 
 def exit_code_for_error(error: ClientError) -> ExitCode:
     """Returns the exit code for an error."""
+    # The controller reports an invalid argument, but `bundle import` may have imported other files.
+    if isinstance(error, ApiError) and error.reason in set(BundleErrorReason):
+        return ExitCode.NOT_INTACT
     kind = error.code if isinstance(error, ApiError) else type(error)
     default_code: ExitCode = getattr(error, "exit_code", ExitCode.FAILED)
     code = _EXIT_CODES.get(kind, default_code)
@@ -95,6 +99,8 @@ def to_client_error(error: Exception) -> ClientError | None:
             return BadInput(str(error), "check the key file and its passphrase")
         case KeyUnavailable():
             return BadInput(str(error), "check the URI, the PIN, and that the HSM is connected")
+        case FileUnwritable():
+            return BadInput(str(error), "check the path, and that its disk is writable and has free space")
         case FilesUnusable():
             return BadInput(str(error), "see --help for the required files")
         case JoinRejected():

@@ -77,6 +77,10 @@ class FilesUnusable(TrustError):
     """Key or certificate files are missing, inconsistent, or accessible to other users."""
 
 
+class FileUnwritable(FilesUnusable):
+    """A file cannot be written, for example because its disk is full or read-only."""
+
+
 class SecretUnreadable(TrustError):
     """A secret configuration value cannot be decrypted on this node."""
 

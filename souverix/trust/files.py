@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 
 from cryptography import x509
 
-from souverix.files import write_durably
+from souverix.files import probe_write, write_durably
 from souverix.trust.anchors import build_anchor, get_ca_refs
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.ca import IssuingCa
@@ -35,7 +35,7 @@ from souverix.trust.certificates import (
     to_pem,
     verify_chain,
 )
-from souverix.trust.errors import CertificateRejected, FilesUnusable, KeyUnreadable
+from souverix.trust.errors import CertificateRejected, FilesUnusable, FileUnwritable, KeyUnreadable
 from souverix.trust.identity import Identity, get_domain_dns_name
 from souverix.trust.keys import MAX_KEY_BYTES, TlsKey, is_encrypted, read_tls_key
 from souverix.trust.keys import to_pem as key_to_pem
@@ -340,7 +340,15 @@ def write_file(path: Path, data: bytes, *, private: bool, replace: bool = True) 
     except FileExistsError as error:
         raise FilesUnusable(f"{path} already exists and will not be overwritten") from error
     except OSError as error:
-        raise FilesUnusable(f"failed to write {path}: {error.strerror}") from error
+        raise FileUnwritable(f"failed to write {path}: {error.strerror}") from error
+
+
+def require_writable(path: Path) -> None:
+    """Raises `FileUnwritable` if `write_file` would fail. Call it before a step whose result the file must record."""
+    try:
+        probe_write(path)
+    except OSError as error:
+        raise FileUnwritable(f"cannot write {path}: {error.strerror}; nothing was changed") from error
 
 
 def _parse_certificates(path: Path, data: bytes, limit: int = MAX_CHAIN_LENGTH) -> tuple[x509.Certificate, ...]:
@@ -352,7 +360,10 @@ def _parse_certificates(path: Path, data: bytes, limit: int = MAX_CHAIN_LENGTH) 
 
 def _check_private(path: Path) -> None:
     if path.stat().st_mode & (stat.S_IROTH | stat.S_IWOTH):
-        raise FilesUnusable(f"private key file {path} is accessible to all users; run chmod 600 on it")
+        raise FilesUnusable(
+            f"private key file {path} is accessible to all users; run chmod 600 on it. FAT32 and exFAT store no "
+            "permissions, so copy the key to another disk, or mount the drive with umask=077"
+        )
 
 
 def read_file_version(path: Path) -> object:

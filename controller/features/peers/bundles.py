@@ -66,7 +66,7 @@ from federation.sync.grants import GrantRejected
 from federation.sync.link_scope import LinkScope
 from federation.writes.proposal import Proposal
 from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
-from souverix.formats.bundle.layout import AUDITORS
+from souverix.formats.bundle.file_names import format_file_name
 from souverix.formats.bundle.reader import read_unverified_grant
 from souverix.formats.bundle.writer import MIN_VOLUME_BYTES
 from souverix.formatting import enum_name
@@ -84,6 +84,9 @@ MAX_VALIDITY_S = 366 * 86_400.0
 
 #: Maximum size of a bundle volume, in bytes. A volume is stored on the controller's disk while it is verified.
 MAX_VOLUME_BYTES = 16 * 1024 * 1024 * 1024
+
+#: Default size limit of an exported volume, in bytes. FAT32 cannot store a file of 4 GiB.
+DEFAULT_VOLUME_BYTES = 4_000_000_000
 
 #: Maximum bytes of file data per message, in either direction. This is a quarter of the message size limit.
 CHUNK_BYTES = 1024 * 1024
@@ -180,7 +183,7 @@ class BundleMethods(ServicePart):
                         volume=volume_number,
                         volumes=len(volumes),
                         size=size,
-                        suggested_name=_format_file_name(manifest, volume_number, len(volumes)),
+                        suggested_name=format_file_name(manifest, volume_number, len(volumes)),
                     )
                     yield controller_pb2.ExportBundleResponse(volume=volume_start)
                     with await open_in_thread(path, "rb") as file:
@@ -422,7 +425,7 @@ class BundleMethods(ServicePart):
             peer,
             now_ms,
             now_ms + int(validity_s * 1000),
-            None if request.for_auditors else request.volume_bytes or MAX_VOLUME_BYTES,
+            None if request.for_auditors else request.volume_bytes or DEFAULT_VOLUME_BYTES,
             recipient,
             peer_positions,
             payloads,
@@ -611,10 +614,3 @@ def _check_disk_space(directory: Path, size_bytes: int) -> None:
             f"size, but only {free_bytes} bytes are free; free up space, or exclude payloads from the "
             "bundle",
         )
-
-
-def _format_file_name(manifest: bundle_pb2.Manifest, volume: int, volumes: int) -> str:
-    """Returns a file name that shows the exporter, the recipient and the volume number."""
-    volume_suffix = f".{volume}-of-{volumes}" if volumes > 1 else ""
-    audience = "audit" if manifest.audience == AUDITORS else f"to-{manifest.audience}"
-    return f"{manifest.exporter}-{audience}-{manifest.counter}{volume_suffix}.svxb"

@@ -5,6 +5,7 @@ Files are written atomically. The offline commands are in `souverix.cli.commands
 
 from __future__ import annotations
 
+import errno
 import os
 import sys
 from collections.abc import Iterator, Sequence
@@ -29,9 +30,15 @@ from souverix.cli.requests import apply_options
 from souverix.cli.results import present
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput, ClientError
+from souverix.files import sync_directory
 from souverix.formatting import format_count
 from souverix.settings.options import option
 from souverix.v1 import controller_pb2
+
+_WRITE_ADVICE = {
+    errno.ENOSPC: "free up space, or write to another disk",
+    errno.EFBIG: "FAT32 cannot store a file of 4 GiB or more; use a drive with exFAT",
+}
 
 files_argument = click.argument("files", metavar="FILE...", nargs=-1, required=True, type=FILE)
 
@@ -54,7 +61,10 @@ group = Verbs(
 @option("--to CONTROLLER", "Controller ID or domain ID of the recipient.", "audience", required=True)
 @option("--out DIR", "Output directory. Created if it does not exist.", "directory", default=".", type=FILE)
 @option(
-    "--volume-size SIZE", "Split the bundle into files of at most SIZE, such as 100MB.", "volume_bytes", type=parse_size
+    "--volume-size SIZE",
+    "Split the bundle into files of at most SIZE. Default: 4GB, which fits on FAT32.",
+    "volume_bytes",
+    type=parse_size,
 )
 @option("--valid-for DURATION", "Time until the bundle expires.", "validity", type=parse_duration, default="30d")
 @option(
@@ -84,7 +94,7 @@ def export(session: Session, directory: Path, **option_values: Any) -> None:
 
     \b
     souverixctl bundle export --to edge-zone-b1 --out stick/
-    souverixctl bundle export --to edge-zone-b1 --volume-size 4GB --valid-for 60d
+    souverixctl bundle export --to edge-zone-b1 --volume-size 700MB --valid-for 60d
     souverixctl bundle export --to edge-zone-b1 --without-payload all
     """
     request = controller_pb2.ExportBundleRequest()
@@ -164,21 +174,28 @@ def create_file_atomically(
 
     Raises:
         BadInput: If the file exists and `replace` is false.
-        OSError: If the file cannot be written.
+        ClientError: If the file does not fit on its file system.
+        OSError: If the file cannot be written for another reason.
     """
     if path.exists() and not replace:
         raise BadInput(f"{path} already exists", advice)
     partial = path.with_name(f".{path.name}.partial")
+    partial.unlink(missing_ok=True)
+    # The mode is set at creation, because FAT32 and exFAT can reject chmod.
+    descriptor = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if private else 0o666)
     try:
-        with partial.open("wb") as file:
-            if private:
-                partial.chmod(0o600)
+        with os.fdopen(descriptor, "wb") as file:
             yield file
             file.flush()
             os.fsync(file.fileno())
         partial.replace(path)
+    except OSError as error:
+        if error.errno not in _WRITE_ADVICE:
+            raise
+        raise ClientError(f"failed to write {path}: {error.strerror}", _WRITE_ADVICE[error.errno]) from error
     finally:
         partial.unlink(missing_ok=True)
+    sync_directory(path.parent)
 
 
 def _show_export(session: Session, summary: controller_pb2.ExportSummary, audience: str, paths: Sequence[Path]) -> None:
@@ -216,8 +233,9 @@ def import_(session: Session, files: Sequence[Path], check_only: bool, pause_rol
     imported after it.
 
     Files from earlier transfers can stay in the directory. Bundles addressed to other controllers are skipped, but at
-    least one must be addressed to this controller. An expired bundle is skipped if you also pass a newer bundle from
-    the same exporter.
+    least one must be addressed to this controller. A damaged, expired or wrongly signed file is skipped, and the others
+    are imported. The command then fails, unless a newer bundle from the same exporter replaces that file. An invalid
+    signature always fails the command.
 
     \b
     souverixctl bundle import --dry-run stick/*.svxb

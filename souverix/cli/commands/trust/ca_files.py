@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -17,7 +18,15 @@ from souverix.trust.bounded_files import read_bounded
 from souverix.trust.ca import MAX_REQUEST_BYTES, IssuingCa, verify_csr
 from souverix.trust.certificates import MAX_PEM_BYTES, MAX_ROOTS, parse_der, parse_pem
 from souverix.trust.errors import FilesUnusable
-from souverix.trust.files import CA_FILE, CA_KEY_FILE, IDENTITY_FILE, ROOTS_FILE, is_ca_key_encrypted, read_ca
+from souverix.trust.files import (
+    CA_FILE,
+    CA_KEY_FILE,
+    IDENTITY_FILE,
+    ROOTS_FILE,
+    is_ca_key_encrypted,
+    read_ca,
+    require_writable,
+)
 
 #: The certificate chain file, written instead of identity.pem when the private key is on another machine.
 CHAIN_FILE = "chain.pem"
@@ -38,11 +47,17 @@ class _FileExists(ClientError):
 def require_files_absent(directory: Path, *names: str) -> None:
     """Raises `ClientError` if one of the files already exists."""
     for name in names:
-        if (directory / name).exists():
+        if os.path.lexists(directory / name):
             raise _FileExists(
                 f"{directory / name} already exists and will not be overwritten",
                 "choose a different path with --out, or move the existing file",
             )
+
+
+def require_creatable(path: Path) -> None:
+    """Raises `ClientError` if a file already exists, and `FileUnwritable` if it cannot be written."""
+    require_files_absent(path.parent, path.name)
+    require_writable(path)
 
 
 def create_private_directory(directory: Path) -> None:

@@ -12,7 +12,7 @@ import click
 
 from souverix.cli import options, verbs
 from souverix.cli.commands.fleet.nodes import NODES
-from souverix.cli.commands.trust.ca_files import require_files_absent
+from souverix.cli.commands.trust.ca_files import require_creatable
 from souverix.cli.options import to_kebab_case
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import time_in
@@ -153,7 +153,7 @@ def create_token(session: Session, out: Path | None, relay: bool, **option_value
     souverixctl create token global --user bob
     """
     if out is not None:
-        require_files_absent(out.parent, out.name)
+        require_creatable(out)
     names_by_kind = {kind: option_values[option] for option, kind in _HOLDER_OPTIONS.items() if option_values[option]}
     if len(names_by_kind) + bool(relay) > 1:
         raise BadInput("--child, --replica, --user and --relay are mutually exclusive")

@@ -13,7 +13,7 @@ from souverix.agent.v1 import join_pb2
 from souverix.cli import options
 from souverix.cli.commands.config import save_context
 from souverix.cli.commands.federation.bundle import create_file_atomically
-from souverix.cli.commands.trust.ca_files import create_private_directory, require_files_absent
+from souverix.cli.commands.trust.ca_files import create_private_directory, require_creatable
 from souverix.cli.session import Session, Verb
 from souverix.client.contexts import SCHEDULE_FILE, Context, ContextsFile
 from souverix.client.errors import BadInput
@@ -154,7 +154,7 @@ def admit(session: Session, request: str, out: Path) -> None:
     \b
     souverixctl pki admit island-1.request --out island-1.answer
     """
-    require_files_absent(out.parent, out.name)
+    require_creatable(out)
     with _open_input(request) as lines:
         token, message = read_request(lines)
     name = token.details.name

@@ -9,7 +9,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from souverix.cli import options
-from souverix.cli.commands.trust.ca_files import ask_passphrase, read_passphrase_file, require_files_absent
+from souverix.cli.commands.trust.ca_files import ask_passphrase, read_passphrase_file, require_creatable
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput
 from souverix.pkcs11.keys import ensure_signing_key, import_key, open_key, read_key_argument
@@ -50,7 +50,7 @@ def generate(session: Session, uri: str, out: Path) -> None:
     \b
     souverixctl pki key generate --key-uri 'pkcs11:token=hsm;object=release?module-path=/opt/hsm.so' --out release.key
     """
-    require_files_absent(out.parent, out.name)
+    require_creatable(out)
     key = ensure_signing_key(KeyUri.parse(uri), ask_pin)
     write_file(out, to_pem(key), private=True, replace=False)
     session.output.note(f"key URI and public key written to {out}")
@@ -75,7 +75,7 @@ def import_(session: Session, file: str, uri: str, passphrase: bytes | None, out
     \b
     souverixctl pki key import old.pem --key-uri 'pkcs11:token=hsm;object=old?module-path=/opt/hsm.so' --out old.key
     """
-    require_files_absent(out.parent, out.name)
+    require_creatable(out)
     target, key = KeyUri.parse(uri), load_private_key(file, passphrase)
     if isinstance(key, NamedKey):
         raise BadInput("the key is already in a PKCS#11 token", "use the HSM manufacturer's tools to copy it")
