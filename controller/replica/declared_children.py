@@ -6,7 +6,7 @@ other domain must be in the same condition. Otherwise, its nodes and keys would 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from controller.fleet.enrollment.enrollments import COLLECTION as ENROLLMENTS
 from controller.fleet.enrollment.enrollments import has_enrolled, may_have_enrolled
@@ -22,6 +22,7 @@ from federation.writes.domains import DomainDeclaration, WriteEvent, attach_cont
 from federation.writes.proposal import FULL_BYTES, Proposal
 from federation.writes.transfers import authority_key
 from souverix.formatting import enum_field_name
+from souverix.trust.secret_values import parse_key_domain
 from souverix.v1 import authority_pb2, domain_pb2
 
 
@@ -98,11 +99,14 @@ def _find_use(state_view: StateView, domain: str) -> str:
     domains_with_staged_secrets = {key.domain for key in staged_keys if key.aspect == SECRETS_ADDED}
     staged_subjects = (key.subject.partition("/") for key in staged_keys)
     staged_nodes = {f"nodes/{name}" for kind, _, name in staged_subjects if kind in ("nodes", ENROLLMENTS)}
+    key_domains = _find_key_domains_in_ancestors(state_view, domain, staged_keys)
     for subdomain in state.authority.list_subtree(domain):
         if state.authority.has_controller(subdomain):
             return f"its subdomain {subdomain} has a controller"
         if subdomain in domains_with_staged_secrets or any(state.iter_subjects(subdomain, "secrets")):
             return f"secrets have been set in {subdomain}"
+        if subdomain in key_domains:
+            return f"a secret in {key_domains[subdomain]} is encrypted for {subdomain}"
         candidates = [
             *(node for node in state.iter_subjects(subdomain, "nodes") if may_have_enrolled(state, subdomain, node)),
             *(node for node in sorted(staged_nodes) if state_view.siblings(Key(subdomain, node, PLACEMENT))),
@@ -111,6 +115,21 @@ def _find_use(state_view: StateView, domain: str) -> str:
             if has_enrolled(state_view, subdomain, subject):
                 return f"{subject} has enrolled in {subdomain}"
     return ""
+
+
+def _find_key_domains_in_ancestors(state_view: StateView, domain: str, staged_keys: Iterable[Key]) -> dict[str, str]:
+    """Maps each domain for which an ancestor of `domain` has stored a secret to that ancestor."""
+    state = committed_state(state_view)
+    ancestors = (state.authority.get_path(domain) or ())[:-1]
+    keys = [key for key in staged_keys if key.aspect == SECRETS_ADDED and key.domain in ancestors]
+    for ancestor in ancestors:
+        keys += (Key(ancestor, subject, SECRETS_ADDED) for subject in state.iter_subjects(ancestor, "secrets"))
+    return {
+        parse_key_domain(value.key): key.domain
+        for key in keys
+        for write in state_view.siblings(key)
+        for value in write.body().values
+    }
 
 
 def write_attachment(

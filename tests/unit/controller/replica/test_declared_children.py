@@ -26,6 +26,10 @@ LEVEL = authority_pb2.AUTHORITY_LEVEL_LOCAL
 #: Records that put the zone to use.
 USES: dict[str, tuple[Key, dict[str, Any]]] = {
     "secret": (Key("rack", "secrets/app.1", aspects.SECRETS_ADDED), {"subject": "policies/app"}),
+    "secret in an ancestor": (
+        Key(ROOT, "secrets/app.1", aspects.SECRETS_ADDED),
+        {"subject": "policies/app", "values": [{"key": "rack/1"}]},
+    ),
     "certificate": (Key(ROOT, "enrollments/n1", aspects.ENROLLMENT), {"certificate": b"issued"}),
     "agent key": (Key("rack", "nodes/n1", aspects.AGENT_KEY), {"public_key": b"key"}),
     "tpm": (Key("rack", "nodes/n1", aspects.TPM_BINDING), {"endorsement_key": "key"}),
