@@ -83,6 +83,27 @@ def test_an_opportunistic_zone_syncs_whenever_it_has_a_link(fleet: Fleet) -> Non
     assert only_peer(zone).state == PEER_STATE_LIVE
 
 
+@pytest.mark.parametrize(("is_up", "options"), [(True, ""), (False, ""), (False, "--at-most-once")])
+def test_only_the_nodes_of_an_opportunistic_zone_get_its_long_lifetime(fleet: Fleet, is_up: bool, options: str) -> None:
+    root, zone = fleet.root, add_zone(fleet, "--sync=opportunistic", "--sync-frequency=6h")
+    fleet.add_node("far", zone)
+    fleet.add_node("near").stop()
+    fleet.advance(seconds=10)
+    fleet.partition(zone)
+    if not is_up:
+        fleet.advance(seconds=60)
+    command_id = root.ctl(f"command ping far near {options} -o json").json["command"]["id"]
+
+    fleet.clock.block(seconds=11 * 3600)
+    fleet.heal(zone)
+    fleet.advance(seconds=3 * RECONNECT_TIME_S)
+
+    assert root.ctl("get command", command_id, "-o", "json").json["command"]["deliveries"] == {
+        "succeeded": 1,
+        "expired": 1,
+    }
+
+
 def test_a_manual_zone_syncs_only_on_request(fleet: Fleet) -> None:
     zone = add_zone(fleet, "--sync=manual")
     create_policy(zone, "zone/sip")

@@ -35,7 +35,7 @@ from controller.fleet.commands.targets import resolve_targets
 from controller.fleet.resource import JOB_KIND
 from controller.fleet.state_view import StateView
 from controller.fleet.twin.fields import check_text, parse_resource_id
-from controller.fleet.twin.hops import estimate_air_gap_delay_ms, is_behind_air_gap
+from controller.fleet.twin.hops import estimate_unscheduled_delay_ms, is_behind_air_gap
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import check_etag, get_current_freshness
 from controller.replica.replica import Replica
@@ -98,10 +98,10 @@ class CommandService(ServicePart):
         latest_delivery_ms = max(
             forecaster.latest_delivery_ms(*domain_nodes, request.semantics) for domain_nodes in nodes_by_domain.items()
         )
-        # Only the domains behind an air gap get its long lifetime, so that no other node runs the command weeks late.
+        # An unscheduled link extends only the lifetime of the domains behind it, so that no other node acts weeks late.
         wait_ms = {
             domain: max(0, latest_delivery_ms - now_ms)
-            + estimate_air_gap_delay_ms(self._state.authority, self._own_domain, domain)
+            + estimate_unscheduled_delay_ms(self._state.authority, self._own_domain, domain)
             for domain in nodes_by_domain
         }
         records = build_command_records(

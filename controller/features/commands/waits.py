@@ -12,6 +12,7 @@ from controller.fleet.connectivity.schedule import Schedule, get_node_schedule, 
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.state_view import timestamp
 from controller.fleet.twin.freshness import Freshness
+from controller.fleet.twin.hops import estimate_unscheduled_delay_ms
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
@@ -53,7 +54,8 @@ class DeliveryForecaster:
         """Returns the latest expected delivery time to `nodes`, in milliseconds since the epoch.
 
         The result includes the grace period for late connections, and equals the issue time if no schedule delays the
-        command. Nodes that are expected after the maximum wait for `semantics` are ignored.
+        command. Nodes that are expected after the maximum wait for `semantics` are ignored. The result excludes the
+        delay of manual and opportunistic links, which `estimate_unscheduled_delay_ms` returns.
         """
         is_at_most_once = semantics == command_pb2.DELIVERY_SEMANTICS_AT_MOST_ONCE
         max_wait_ms = MAX_AT_MOST_ONCE_WAIT_MS if is_at_most_once else MAX_DEFAULT_WAIT_MS
@@ -64,7 +66,8 @@ class DeliveryForecaster:
         ]
         due_ms = self._freshness.unscheduled_sync_due_ms(domain)
         if due_ms is not None and due_ms - self._issue_ms <= max_wait_ms:
-            times_ms.append(due_ms)
+            allowance_ms = estimate_unscheduled_delay_ms(self._state.authority, self._freshness.own_domain, domain)
+            times_ms.append(due_ms - allowance_ms)
         return max(times_ms, default=self._issue_ms)
 
     def predict_waits(self, domain: str, nodes: Sequence[str], expire_ms: int) -> Iterator[command_pb2.CommandWait]:

@@ -20,7 +20,7 @@ from controller.fleet.rollouts.jobs import DAY_MS, DEFAULT_TTL_MS, MAX_TTL_MS, r
 from controller.fleet.state_view import StateView, set_time
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_size
-from controller.fleet.twin.hops import estimate_air_gap_delay_ms
+from controller.fleet.twin.hops import estimate_unscheduled_delay_ms
 from controller.readmodel.filter import build_rollout_filter
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import get_current_freshness
@@ -55,10 +55,13 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
             raise InvalidField("spec.ttl", f"must be positive and at most {MAX_TTL_MS // DAY_MS} days")
 
     async def create(self, request: job_pb2.CreateJobRequest, caller: Caller) -> Any:
-        """Creates a job. If the subtree has an air gap, the default TTL allows for the time to cross it."""
+        """Creates a job. The default TTL allows for the time to cross the subtree's manual and opportunistic links."""
         tree = self._state.authority
         delay_ms = max(
-            (estimate_air_gap_delay_ms(tree, self._own_domain, domain) for domain in tree.list_subtree(request.domain)),
+            (
+                estimate_unscheduled_delay_ms(tree, self._own_domain, domain)
+                for domain in tree.list_subtree(request.domain)
+            ),
             default=0,
         )
         # The TTL is stored, because all controllers must agree on the deadline even if the sync frequency changes.

@@ -9,7 +9,12 @@ from __future__ import annotations
 import math
 from typing import Final, NamedTuple
 
-from controller.fleet.connectivity.schedule import DEFAULT_MANUAL_FREQUENCY_S, OVERDUE_INTERVALS, Schedule
+from controller.fleet.connectivity.schedule import (
+    DEFAULT_FREQUENCY_S,
+    DEFAULT_MANUAL_FREQUENCY_S,
+    OVERDUE_INTERVALS,
+    Schedule,
+)
 from controller.fleet.state_view import StateView, arrived_ms, committed_state, get_authority_table, get_effective_ms
 from federation.events.aspects import CHILD_VERIFICATION, PEER_LINK
 from federation.events.identifiers import Key
@@ -72,6 +77,12 @@ def is_manual(table: AuthorityTable, hop: Hop) -> bool:
     return record is not None and record.sync.mode == authority_pb2.SYNC_MODE_MANUAL
 
 
+def is_opportunistic(table: AuthorityTable, hop: Hop) -> bool:
+    """Returns whether a link syncs whenever it has a contact."""
+    record = table.records.get(hop.domain)
+    return record is not None and record.sync.mode == authority_pb2.SYNC_MODE_OPPORTUNISTIC
+
+
 def is_behind_air_gap(state_view: StateView, domain: str) -> bool:
     """Returns whether a manual link separates this controller from a domain."""
     table = get_authority_table(state_view)
@@ -91,6 +102,18 @@ def estimate_air_gap_delay_ms(table: AuthorityTable, own_domain: str, domain: st
         get_allowance_ms(table, hop, DEFAULT_MANUAL_FREQUENCY_S)
         for hop in hops_between(table, own_domain, domain)
         if is_manual(table, hop)
+    )
+
+
+def estimate_unscheduled_delay_ms(table: AuthorityTable, own_domain: str, domain: str) -> int:
+    """Returns how long a change may normally take to cross the manual and opportunistic links to a domain.
+
+    A link counts even while it is up, because its contact can end at any moment.
+    """
+    return estimate_air_gap_delay_ms(table, own_domain, domain) + sum(
+        get_allowance_ms(table, hop, DEFAULT_FREQUENCY_S)
+        for hop in hops_between(table, own_domain, domain)
+        if is_opportunistic(table, hop)
     )
 
 

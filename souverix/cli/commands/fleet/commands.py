@@ -177,8 +177,8 @@ _issue_options = combined(
         "--ttl DURATION",
         "Time until the command expires, up to 30d. Default: 5m plus the expected delivery delay "
         "from periodic syncs and scheduled connections. Delays over 25h (1h with --at-most-once) are "
-        "not added to the default. Nodes behind an air gap get twice its sync frequency in addition, "
-        "or 14d if it has none.",
+        "not added to the default. Nodes behind an air gap or an opportunistic link get twice its sync frequency in "
+        "addition. Without a frequency, they get 14d or 30m.",
         type=parse_duration,
     ),
     option(

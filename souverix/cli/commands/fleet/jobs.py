@@ -68,7 +68,7 @@ JOBS = Resource(
         option(
             "--ttl DURATION",
             "Time until the job expires. An expired job does not start on any more nodes. Default: 7d, "
-            "plus the time to cross an air gap.",
+            "plus the time to cross an air gap or an opportunistic link.",
             type=parse_duration,
         ),
         options.set_labels_option,
