@@ -10,7 +10,8 @@ from typing import BinaryIO, Generic, Protocol, TypeVar
 from rich.filesize import decimal
 
 from souverix.client.errors import ApiError, BadInput, ClientError
-from souverix.formats.bundle.errors import InvalidBundle
+from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
+from souverix.formats.bundle.file_names import names_earlier_export
 from souverix.formatting import format_count
 from souverix.internal.v1 import bundle_pb2
 from souverix.v1 import controller_pb2, payload_pb2, release_pb2
@@ -23,8 +24,22 @@ KEY_BYTES = 32
 
 INCOMPLETE_EXPORT_MESSAGE = "the controller closed the stream before the export was complete"
 
-#: The error reasons for a bundle that has expired or whose signing key has been revoked.
-OUTDATED_REASONS = ("BUNDLE_EXPIRED", "BUNDLE_KEY_REVOKED")
+#: The error reasons for a file that was damaged in transit or is outdated. A newer bundle makes up for it.
+_REPLACEABLE_REASONS = frozenset(
+    {
+        BundleErrorReason.NOT_A_BUNDLE,
+        BundleErrorReason.TRUNCATED,
+        BundleErrorReason.TRAILING_BYTES,
+        BundleErrorReason.HASH_MISMATCH,
+        BundleErrorReason.MALFORMED,
+        BundleErrorReason.TOO_LARGE,
+        BundleErrorReason.KEY_REVOKED,
+        "BUNDLE_EXPIRED",
+    }
+)
+
+#: The error reasons that concern only one file, so that the other files can still be imported.
+_SKIPPED_REASONS = _REPLACEABLE_REASONS | {*BundleErrorReason, "BUNDLE_BATCH_SIGNATURE_INVALID"}
 
 #: The error reasons for a bundle that cannot be previewed, but whose import can repair a log or record a lost grant.
 RECOVERY_REASONS = ("BUNDLE_CHAIN_CONFLICT", "BUNDLE_EXPORTER_NOT_ADMITTED", "BUNDLE_INTERRUPTED")
@@ -126,7 +141,7 @@ class BundleFiles(Generic[File]):
         self._headers = dict(headers)
         #: The files that have not been skipped, in the order in which to import them.
         self.files = sorted(headers, key=lambda file: _get_order(headers[file]))
-        self._outdated_errors: list[ApiError] = []
+        self._rejections: dict[File, ApiError] = {}
         self._blocked_count = len(headers) + 1
 
     @property
@@ -158,15 +173,18 @@ class BundleFiles(Generic[File]):
         now_s = time.time()
         return [file for file in self.files if 0 < self._headers[file].expire_time.seconds <= now_s]
 
-    def skip_outdated(self, file: File, error: ApiError) -> str:
-        """Skips a file that was rejected as outdated, and returns a warning. Raises any other `error`."""
-        if error.reason not in OUTDATED_REASONS:
+    def skip_rejected(self, file: File, error: ApiError) -> str:
+        """Skips a file that the controller has rejected, and returns a warning.
+
+        Raises `error`, with the file's name added, if the other files should not be imported either.
+        """
+        warning = f"{file.name}: skipped, {error.reason}: {error.message}"
+        error.message = f"{file.name}: {error.message}"
+        if error.reason not in _SKIPPED_REASONS:
             raise error
         self.files.remove(file)
-        if self._is_superseded(self._headers[file]):
-            return f"{file.name}: skipped, {error.reason}; a newer bundle replaces it"
-        self._outdated_errors.append(error)
-        return f"{file.name}: not imported, {error.reason}"
+        self._rejections[file] = error
+        return warning
 
     def defer_blocked(self, results: Mapping[File, controller_pb2.ImportResult]) -> bool:
         """Moves the blocked files of a preview to the end. Returns whether another preview can get further."""
@@ -195,33 +213,63 @@ class BundleFiles(Generic[File]):
             if (volumes := self._find_missing_volumes(result))
         ]
 
+    def describe_replaced(self, results: Mapping[File, controller_pb2.ImportResult]) -> list[str]:
+        """Returns a note for each rejected or blocked file that is not needed."""
+        return [
+            f"{file.name}: a newer bundle replaces it"
+            for file in (*self._rejections, *find_blocked(results))
+            if self._is_replaced(file, results)
+        ]
+
     def check_complete(self, results: Mapping[File, controller_pb2.ImportResult]) -> None:
-        """Raises `ClientError` if a file is blocked, or is outdated and has no replacement."""
-        if blocked_files := find_blocked(results):
+        """Raises `ClientError` if a file was rejected or is blocked, and has no replacement among `results`."""
+        errors = [error for file, error in self._rejections.items() if not self._is_replaced(file, results)]
+        # A lesser problem must not hide a possible forgery.
+        for error in errors:
+            if error.reason not in _REPLACEABLE_REASONS:
+                raise error
+        if blocked_files := [file for file in find_blocked(results) if not self._is_replaced(file, results)]:
             raise ClientError(
                 f"cannot import {format_count(len(blocked_files), 'file')} because earlier data is missing, such as "
                 f"{self.describe_missing_data(results[blocked_files[0]])[0]}",
                 "import the earlier bundle or volume, or export again with --full; then import these files again",
             )
-        # Raise this error last, so that one outdated bundle does not prevent the remaining bundles from being imported.
-        if self._outdated_errors:
-            raise self._outdated_errors[0]
+        if errors:
+            raise errors[0]
 
     def _find_missing_volumes(self, result: controller_pb2.ImportResult) -> list[int]:
         """Returns the volumes of an export that the controller lacks, and that are not among the files either."""
-        given_volumes = {header.volume for header in self._headers.values() if header.set_id == result.set_id}
+        headers = (self._headers[file] for file in self.files)
+        given_volumes = {header.volume for header in headers if header.set_id == result.set_id}
         return [volume for volume in result.missing_volumes if volume not in given_volumes]
 
-    def _is_superseded(self, candidate: bundle_pb2.Manifest) -> bool:
-        """Returns whether the exporter has a newer bundle, which includes all unacknowledged events again."""
+    def _is_replaced(self, file: File, results: Mapping[File, controller_pb2.ImportResult]) -> bool:
+        """Returns whether the controller has verified all volumes of a bundle that makes `file` unnecessary.
+
+        That is an intact copy of the same bundle, or a newer one, which includes all unacknowledged events again.
+        """
+        if file in self._rejections and self._rejections[file].reason not in _REPLACEABLE_REASONS:
+            return False
+        header, blocked_files = self._headers[file], find_blocked(results)
+        complete_bundles = [
+            self._headers[other_file]
+            for other_file, result in results.items()
+            if other_file not in blocked_files and not result.missing_volumes
+        ]
+        if not header.exporter:  # The manifest is unreadable, as in an empty file.
+            return any(names_earlier_export(file.name, bundle) for bundle in complete_bundles)
         return any(
-            header.exporter == candidate.exporter and header.create_time.seconds > candidate.create_time.seconds
-            for header in self._headers.values()
+            bundle.exporter == header.exporter and _get_age_order(bundle) >= _get_age_order(header)
+            for bundle in complete_bundles
         )
 
 
+def _get_age_order(header: bundle_pb2.Manifest) -> tuple[int, int]:
+    return header.create_time.seconds, header.counter
+
+
 def _get_order(header: bundle_pb2.Manifest) -> tuple[int, int, str, int]:
-    return header.create_time.seconds, header.counter, header.set_id, header.volume
+    return *_get_age_order(header), header.set_id, header.volume
 
 
 def _format_volumes(volumes: Sequence[int], result: controller_pb2.ImportResult) -> str:

@@ -216,8 +216,8 @@ def test_invalid_files_are_explained_and_change_nothing(
         ([foreign], "was exported for"),
         ([expired], "bundle expired at"),
         ([other], "no bundle header"),
-        ([valid, corrupt], "corrupt.svxb could not be reviewed"),
-        ([corrupt, valid], "corrupt.svxb could not be reviewed"),
+        ([corrupt], "corrupt.svxb: bundle rejected"),
+        ([foreign], foreign.name),
     ):
         review = browser.upload(*files)
         assert message in visible_text(review)
@@ -235,16 +235,21 @@ def test_a_controller_without_space_is_explained(
     assert "enough disk space" in open_console(island).upload(*bundle).text
 
 
-def test_old_and_foreign_files_on_the_same_drive_are_skipped(
+def test_old_damaged_and_foreign_files_on_the_same_drive_are_skipped(
     fleet: Fleet, island: Controller, open_console: OpenConsole
 ) -> None:
     files = island.export_bundle(fleet.root) + fleet.root.export_bundle(island, "--valid-for", "1s")
+    [empty], [truncated] = fleet.root.export_bundle(island), fleet.root.export_bundle(island)
+    empty.write_bytes(b"")
+    truncated.write_bytes(truncated.read_bytes()[:-100])
     fleet.advance(seconds=2)
     create_policy(fleet.root, "global/sip")
     browser = open_console(island)
 
-    review = browser.upload(*files, *fleet.root.export_bundle(island))
-    assert "a newer bundle replaces it" in review.text
+    review = browser.upload(*files, empty, truncated, *fleet.root.export_bundle(island))
+    for file in (files[1], empty, truncated):
+        assert f"{file.name}: a newer bundle replaces it" in visible_text(review)
+    assert 'class="alert verbatim"' not in review.text
     assert f"skipped, addressed to {fleet.root.id}" in review.text
     browser.confirm(review)
 

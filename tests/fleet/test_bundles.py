@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 from pathlib import Path
 from typing import Any
 
@@ -105,7 +106,45 @@ def test_an_expired_bundle_does_not_block_other_exporters(fleet: Fleet, island: 
     output = root.ctl("bundle import", expired, *ship.export_bundle(root), code=ExitCode.CONFLICT)
 
     assert "sip" in policy_versions(root, "ship")
-    assert f"{expired.name}: not imported, BUNDLE_EXPIRED" in output.err
+    assert f"{expired.name}: skipped, BUNDLE_EXPIRED" in output.err
+
+
+@pytest.mark.parametrize("mode", ["--yes", "--dry-run", "review"])
+def test_damaged_files_do_not_block_their_replacement(
+    fleet: Fleet, island: Controller, monkeypatch: pytest.MonkeyPatch, mode: str
+) -> None:
+    root = fleet.root
+    [empty], [truncated] = root.export_bundle(island), root.export_bundle(island)
+    empty.write_bytes(b"")
+    truncated.write_bytes(truncated.read_bytes()[:-100])
+    create_policy(root, "global/sip")
+    files = (empty, truncated, *root.export_bundle(island))
+
+    if mode == "review":
+        monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda self: self.name == "<stdin>")
+        output = island.ctl("bundle import", *files, stdin="y\n")
+    else:
+        output = island.ctl("bundle import", mode, *files)
+
+    for file, reason in ((empty, "NOT_A_BUNDLE"), (truncated, "BUNDLE_TRUNCATED")):
+        assert f"{file.name}: skipped, {reason}" in output.err
+        assert f"{file.name}: a newer bundle replaces it" in output.err
+    assert ("policy global/sip created" in output.out) == (mode != "--yes")
+    assert ("sip" in policy_versions(island, "global")) == (mode != "--dry-run")
+    fleet.advance(seconds=1)
+    assert "NOT_A_BUNDLE" in {entry.record.reason for entry in audit_entries(island, "ImportBundle")}
+
+
+def test_a_bad_signature_fails_the_import_despite_a_newer_bundle(fleet: Fleet, island: Controller) -> None:
+    [forged] = fleet.root.export_bundle(island)
+    set_id = fleet.ctl("bundle", "inspect", forged, "-o", "json").json["setId"].encode()
+    forged.write_bytes(forged.read_bytes().replace(set_id, set_id[::-1]))
+    create_policy(fleet.root, "global/sip")
+
+    output = island.ctl("bundle import", forged, *fleet.root.export_bundle(island), code=ExitCode.NOT_INTACT)
+
+    assert f"{forged.name}: skipped, BUNDLE_SIGNATURE_INVALID" in output.err
+    assert "sip" in policy_versions(island, "global")
 
 
 def test_a_bundle_omits_acknowledged_events(fleet: Fleet, island: Controller) -> None:
@@ -132,10 +171,12 @@ def test_invalid_bundles_are_rejected_and_audited(fleet: Fleet, island: Controll
     for bundle, code, reason in (
         (misaddressed, 4, "BUNDLE_WRONG_AUDIENCE"),
         (expired, 4, "BUNDLE_EXPIRED"),
-        (corrupt, 2, "BUNDLE_HASH_MISMATCH"),
-        (truncated, 2, "BUNDLE_TRUNCATED"),
+        (corrupt, 8, "BUNDLE_HASH_MISMATCH"),
+        (truncated, 8, "BUNDLE_TRUNCATED"),
     ):
-        assert reason in island.ctl("bundle import", bundle, code=code).err
+        error = island.ctl("bundle import", bundle, code=code).err
+        assert reason in error
+        assert re.search(f"^error: .*{bundle.name}: ", error, re.MULTILINE)
         fleet.advance(seconds=1)
         assert reason in {entry.record.reason for entry in audit_entries(island, "ImportBundle")}
     assert stream_heads(island, "global") == before
@@ -148,7 +189,7 @@ def test_only_the_recipient_can_import_an_encrypted_bundle(fleet: Fleet, island:
     island.restart()
     create_policy(fleet.root, "global/sip")
 
-    assert "BUNDLE_NOT_DECRYPTABLE" in fleet.root.send_bundle(island, "--encrypt-to", other_key, code=2).err
+    assert "BUNDLE_NOT_DECRYPTABLE" in fleet.root.send_bundle(island, "--encrypt-to", other_key, code=8).err
     fleet.root.send_bundle(island, "--encrypt-to", own_key)
     assert policy_versions(island, "global") == {"sip": "v1"}
 
@@ -202,7 +243,7 @@ def test_payload_is_exported_in_volumes_until_acknowledged(fleet: Fleet, island:
         return int(status.get("storedBytes", 0))
 
     corrupt = with_flipped_bit(volumes[0], MIB)
-    assert "BUNDLE_HASH_MISMATCH" in island.ctl("bundle import", corrupt, code=2).err
+    assert "BUNDLE_HASH_MISMATCH" in island.ctl("bundle import", corrupt, code=8).err
     assert stored_bytes() == 0
     assert "the beginning of a payload" in island.ctl("bundle import", volumes[1], code=1).err
     island.ctl("bundle import", *reversed(volumes))

@@ -54,7 +54,7 @@ def test_a_rebuilt_zone_keeps_its_history_and_the_old_host_is_locked_out(fleet: 
     assert only_peer(old).state == controller_pb2.PEER_STATE_DISCONNECTED
     assert "withdrawn" in only_peer(old).last_error
     assert not policy_versions(old, "global")
-    assert "BUNDLE_KEY_REVOKED" in old.send_bundle(root, code=2).err
+    assert "BUNDLE_KEY_REVOKED" in old.send_bundle(root, code=8).err
 
 
 def test_replacement_requires_an_explicit_token_and_a_zone_that_is_not_retired(fleet: Fleet) -> None:

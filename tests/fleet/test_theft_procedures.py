@@ -93,7 +93,7 @@ def test_stolen_zone(fleet: Fleet) -> None:
     assert delivered_config(online) == delivered_config(offline) == {"owner": "operator", "host": "new"}
     assert policy_versions(root, "zone-1").keys() == {"app"}
     assert not policy_versions(thief, "global")
-    assert "BUNDLE_KEY_REVOKED" in thief.send_bundle(root, code=2).err
+    assert "BUNDLE_KEY_REVOKED" in thief.send_bundle(root, code=8).err
     assert "JOIN_TOKEN_REVOKED" in fleet.ctl("--context", "eve", "auth", "join", token, code=None).err
     assert "compromised CA" in zone.ctl("get nodes", user=thief.admin, code=None).err
     assert not root.attention("CONTROLLER_REVOKED")
@@ -189,7 +189,7 @@ def test_stolen_region(fleet: Fleet) -> None:
     assert not theft.replica_of(impostor).state.authority.records
     assert not policy_versions(thief, "global")
     assert policy_versions(root, "site-1").keys() == {"genuine"}
-    assert "BUNDLE_KEY_REVOKED" in thief.send_bundle(site, "--full", code=2).err
+    assert "BUNDLE_KEY_REVOKED" in thief.send_bundle(site, "--full", code=8).err
     for controller in (zone, site):
         assert not list(theft.replica_of(controller).state.iter_subjects("region-1", "policies"))
         assert "compromised CA" in controller.ctl("get nodes", user=thief.admin, code=None).err
@@ -233,7 +233,7 @@ def test_stolen_root(fleet: Fleet) -> None:
     assert [delivered_config(node)["host"] for node in offline_nodes] == ["new", "new"]
     assert list_ca_keys(fleet, "zone", "site-1") == ca_keys
     assert [*policy_versions(root, "zone"), *policy_versions(root, "site-1")] == ["after", "genuine"]
-    assert "BUNDLE_KEY_REVOKED" in thief.send_bundle(site, "--full", code=2).err
+    assert "BUNDLE_KEY_REVOKED" in thief.send_bundle(site, "--full", code=8).err
     for controller in (zone, site, root):
         subjects = theft.replica_of(controller).state.iter_subjects("global", "policies")
         assert sorted(subjects) == ["policies/db", "policies/new"]

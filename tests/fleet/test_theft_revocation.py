@@ -34,7 +34,7 @@ def test_a_revoked_zone_exchanges_nothing_even_if_its_ca_record_returns(fleet: F
 
     assert not policy_versions(zone, "global")
     assert "was revoked" in only_peer(zone).last_error
-    assert "BUNDLE_KEY_REVOKED" in zone.send_bundle(root, code=2).err
+    assert "BUNDLE_KEY_REVOKED" in zone.send_bundle(root, code=8).err
     assert "was revoked" in root.ctl("bundle export --to zone --out", fleet.directory / "out", code=None).err
 
 

@@ -117,7 +117,7 @@ class Import(Transfer):
             preview = None
             while bundle.files and (preview is None or bundle.defer_blocked(self.reviewed)):
                 preview = await self._try_preview(bundle, bundle.files)
-            self.warnings += bundle.describe_missing_volumes(self.reviewed)
+            self.warnings += bundle.describe_missing_volumes(self.reviewed) + bundle.describe_replaced(self.reviewed)
             # The preview does not include the changes in blocked files, so they must not be imported.
             blocked_files = find_blocked(self.reviewed)
             self._pending_files = [file for file in self.reviewed if file not in blocked_files]
@@ -130,7 +130,7 @@ class Import(Transfer):
     async def _try_preview(
         self, bundle: BundleFiles[SpooledFile], files: Sequence[SpooledFile]
     ) -> controller_pb2.ImportPreview | None:
-        """Previews files together, and sets `reviewed`. Returns None if one of them was skipped as outdated."""
+        """Previews files together, and sets `reviewed`. Returns None if one of them was skipped."""
         self.reviewed, results = {}, _Results()
         try:
             replies = self._send(files, check_only=True, pause_rollouts=self.may_pause)
@@ -144,11 +144,11 @@ class Import(Transfer):
         except ApiError as error:
             file = files[min(len(results), len(files) - 1)]
             try:
-                self.warnings.append(bundle.skip_outdated(file, error))
+                self.warnings.append(bundle.skip_rejected(file, error))
             except ApiError:
                 hint = " Use the command line for this file." * (error.reason in RECOVERY_REASONS)
                 raise ClientError(
-                    f"nothing was imported, because {file.name} could not be reviewed. {describe_error(error)}{hint}"
+                    f"nothing was imported, because a file could not be reviewed. {describe_error(error)}{hint}"
                 ) from error
         return None
 

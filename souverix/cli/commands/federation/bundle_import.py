@@ -76,7 +76,7 @@ class BundleImport:
                 try:
                     [response] = self._upload([path], check_only=False)
                 except ApiError as error:
-                    self._output.warn(self._bundle.skip_outdated(path, error))
+                    self._output.warn(self._bundle.skip_rejected(path, error))
                     results.pop(path, None)
                     continue
                 results[path] = response.result
@@ -103,14 +103,14 @@ class BundleImport:
         return {}, controller_pb2.ImportPreview()
 
     def _try_preview(self, paths: Sequence[Path]) -> list[controller_pb2.ImportBundleResponse]:
-        """Returns each file's result and then the preview, or nothing if one of the files was skipped as outdated."""
+        """Returns each file's result and then the preview, or nothing if one of the files was skipped."""
         responses = []
         try:
             for response in self._upload(paths, check_only=True):
                 responses.append(response)  # noqa: PERF402 their number identifies a rejected file
         except ApiError as error:
             path = paths[min(len(responses), len(paths) - 1)]
-            self._output.warn(self._bundle.skip_outdated(path, error))
+            self._output.warn(self._bundle.skip_rejected(path, error))
             return []
         return responses
 
@@ -197,8 +197,10 @@ class BundleImport:
             self._output.warn(warning)
 
     def _check_complete(self, results: _Results) -> None:
-        """Names the missing volumes, and raises an error if a file is blocked or outdated."""
+        """Names the missing volumes, and raises an error if a blocked or rejected file has no replacement."""
         self._warn_about_missing_volumes(results)
+        for note in self._bundle.describe_replaced(results):
+            self._output.note(note)
         self._bundle.check_complete(results)
 
 
