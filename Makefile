@@ -88,7 +88,7 @@ lint: setup ## check style, types, imports between packages, and the .proto file
 	$(BIN)/ruff check $(SOURCES)
 	$(BIN)/ruff format --check $(SOURCES)
 	$(BIN)/mypy $(SOURCES)
-	$(BIN)/shellcheck --external-sources --source-path=SCRIPTDIR .ci/* tools/find-python client/examples/*/*.sh souverix/node/updaters/* deploy/examples/interconnect/interconnect deploy/examples/interconnect/inspect-stir deploy/examples/*/release/*.sh $(filter-out %.toml,$(wildcard deploy/examples/*/release/scripts/*)) deploy/compose/*.sh deploy/debian/man-page deploy/debian/*.p* deploy/image/build
+	$(BIN)/shellcheck --external-sources --source-path=SCRIPTDIR .ci/* tools/find-python client/examples/*/*.sh souverix/node/updaters/* deploy/examples/interconnect/interconnect deploy/examples/interconnect/inspect-stir deploy/examples/*/release/*.sh $(filter-out %.toml,$(wildcard deploy/examples/*/release/scripts/*)) deploy/examples/bundle-transfer/souverix-bundles deploy/compose/*.sh deploy/debian/man-page deploy/debian/*.p* deploy/image/build
 	$(BIN)/lint-imports
 	buf lint
 	buf format -d --exit-code

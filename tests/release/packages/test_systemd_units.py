@@ -18,11 +18,14 @@ from tests.support.processes.machine import Machine
 
 ROOT = Path(__file__).resolve().parents[3]
 UNITS = ROOT / "deploy" / "systemd"
+BUNDLE_TRANSFER = ROOT / "deploy" / "examples" / "bundle-transfer"
 CONTROLLER = UNITS / "souverix-controller@.service"
 AGENTS = [UNITS / "souverix-node.service", UNITS / "souverix-relay.service"]
 
 #: All but the service that installs software.
-RESTRICTED = sorted({*UNITS.glob("*.service")} - {UNITS / "souverix-updates.service"})
+RESTRICTED = sorted(
+    {*UNITS.glob("*.service"), *BUNDLE_TRANSFER.glob("*.service")} - {UNITS / "souverix-updates.service"}
+)
 
 #: Replaces a file by renaming a sibling over it, as is done for certificates, last seen heads and archives.
 REPLACE = """
@@ -148,3 +151,15 @@ def test_units_have_minimal_privileges(unit: Path) -> None:
         capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert rated.returncode == 0, rated.stdout + rated.stderr
+
+
+def test_bundle_transfer_units_are_valid(tmp_path: Path) -> None:
+    for unit in BUNDLE_TRANSFER.glob("*@.*"):
+        (tmp_path / unit.name).write_text(unit.read_text().replace("/usr/local/bin", str(BUNDLE_TRANSFER)))
+    units = sorted(tmp_path.iterdir())
+
+    result = subprocess.run(["systemd-analyze", "verify", *units], capture_output=True, text=True, check=False)
+
+    assert units
+    assert result.returncode == 0, result.stderr
+    assert "souverix" not in result.stderr  # An unknown setting causes only a warning.
