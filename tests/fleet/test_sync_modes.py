@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from souverix.v1 import controller_pb2
+from souverix.v1 import controller_pb2, job_pb2
 from souverix.v1.connectivity_pb2 import SyncBacklog
 from souverix.v1.controller_pb2 import PEER_STATE_DISCONNECTED, PEER_STATE_LIVE, PEER_STATE_SCHEDULED
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
@@ -102,6 +102,15 @@ def test_only_the_nodes_of_an_opportunistic_zone_get_its_long_lifetime(fleet: Fl
         "succeeded": 1,
         "expired": 1,
     }
+
+
+def test_the_default_deadline_of_a_job_allows_for_an_opportunistic_link(fleet: Fleet) -> None:
+    add_zone(fleet, "--sync=opportunistic", "--sync-frequency=3d")
+    spec: dict[str, object] = {"action": {"ping": {}}}
+
+    job = fleet.root.api.CreateJob(job_pb2.CreateJobRequest(domain="global", job_id="ping", spec=spec)).job
+
+    assert job.spec.ttl.ToTimedelta() == timedelta(days=7 + 2 * 3)
 
 
 def test_a_manual_zone_syncs_only_on_request(fleet: Fleet) -> None:
