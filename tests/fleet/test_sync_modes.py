@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from souverix.v1 import controller_pb2
+from souverix.v1 import controller_pb2, job_pb2
 from souverix.v1.connectivity_pb2 import SyncBacklog
 from souverix.v1.controller_pb2 import PEER_STATE_DISCONNECTED, PEER_STATE_LIVE, PEER_STATE_SCHEDULED
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
@@ -81,6 +81,36 @@ def test_an_opportunistic_zone_syncs_whenever_it_has_a_link(fleet: Fleet) -> Non
     fleet.advance(seconds=3)
     assert policy_versions(zone, "global") == {"later": "v1"}
     assert only_peer(zone).state == PEER_STATE_LIVE
+
+
+@pytest.mark.parametrize(("is_up", "options"), [(True, ""), (False, ""), (False, "--at-most-once")])
+def test_only_the_nodes_of_an_opportunistic_zone_get_its_long_lifetime(fleet: Fleet, is_up: bool, options: str) -> None:
+    root, zone = fleet.root, add_zone(fleet, "--sync=opportunistic", "--sync-frequency=6h")
+    fleet.add_node("far", zone)
+    fleet.add_node("near").stop()
+    fleet.advance(seconds=10)
+    fleet.partition(zone)
+    if not is_up:
+        fleet.advance(seconds=60)
+    command_id = root.ctl(f"command ping far near {options} -o json").json["command"]["id"]
+
+    fleet.clock.block(seconds=11 * 3600)
+    fleet.heal(zone)
+    fleet.advance(seconds=3 * RECONNECT_TIME_S)
+
+    assert root.ctl("get command", command_id, "-o", "json").json["command"]["deliveries"] == {
+        "succeeded": 1,
+        "expired": 1,
+    }
+
+
+def test_the_default_deadline_of_a_job_allows_for_an_opportunistic_link(fleet: Fleet) -> None:
+    add_zone(fleet, "--sync=opportunistic", "--sync-frequency=3d")
+    spec: dict[str, object] = {"action": {"ping": {}}}
+
+    job = fleet.root.api.CreateJob(job_pb2.CreateJobRequest(domain="global", job_id="ping", spec=spec)).job
+
+    assert job.spec.ttl.ToTimedelta() == timedelta(days=7 + 2 * 3)
 
 
 def test_a_manual_zone_syncs_only_on_request(fleet: Fleet) -> None:
