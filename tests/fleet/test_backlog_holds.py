@@ -87,10 +87,10 @@ def sync_until_withdrawal(sites: Sites, zone: Controller, monkeypatch: pytest.Mo
     ingest, has_stalled = SessionDriver._ingest, asyncio.Event()  # noqa: SLF001 wrapped below
 
     async def stall(self: SessionDriver, effect: Ingest) -> None:
-        if has_stalled.is_set() or "mistake" in str(effect.batches):
-            if self.session.scope.own_domain == zone.name and not self.is_child:
-                has_stalled.set()
-                await asyncio.Event().wait()
+        is_cut_link = self.session.scope.own_domain == zone.name and not self.is_child
+        if is_cut_link and (has_stalled.is_set() or "mistake" in str(effect.batches)):
+            has_stalled.set()
+            await asyncio.Event().wait()
         await ingest(self, effect)
 
     with monkeypatch.context() as patch:

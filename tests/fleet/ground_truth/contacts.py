@@ -23,6 +23,7 @@ from controller.sync.bundle import importer
 from federation.sync import outbox
 from souverix.v1 import command_pb2, policy_pb2
 from tests.fleet.fleet import JOIN_TIME_S, Controller, Fleet
+from tests.fleet.ground_truth.claims import FalseClaim
 from tests.fleet.sites import Sites
 from tests.support.fakes.slow_memory_link import SlowMemoryLink
 
@@ -184,7 +185,8 @@ class ContactWorld:
 
     def check_no_forbidden_change_ran(self) -> None:
         for change in sorted(self._forbidden - self._lifted):
-            assert not self._has_run(change), f"{change} ran although its withdrawal was on the way"
+            if self._has_run(change):
+                raise FalseClaim(f"withdrawn change: {change} ran although its withdrawal was on the way")
 
     def check_local_command_runs(self, domain: str) -> None:
         self.controllers[domain].ctl(f"command ping {domain}-1 --wait --wait-timeout 10s")

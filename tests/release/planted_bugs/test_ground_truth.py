@@ -23,6 +23,7 @@ from tests.fleet.fleet import Fleet
 from tests.fleet.ground_truth.claims import FalseClaim
 from tests.fleet.ground_truth.commands.history import run_command_history
 from tests.fleet.ground_truth.commands.world import CommandWorld
+from tests.fleet.ground_truth.contacts import ContactWorld, run_contact_history
 from tests.fleet.ground_truth.history import run_history, run_theft_history
 from tests.fleet.ground_truth.world import World
 from tests.fleet.runtime import simulated_hosts
@@ -49,6 +50,10 @@ class PlantedBug(NamedTuple):
 
 def break_command_rule(replacements: dict[str, object], claim_pattern: str, first_seed: int) -> PlantedBug:
     return PlantedBug(replacements, claim_pattern, first_seed, run_command_history, CommandWorld)
+
+
+def break_backlog_holds(function: str, first_seed: int) -> PlantedBug:
+    return PlantedBug({function: lambda *_: None}, "withdrawn change", first_seed, run_contact_history, ContactWorld)
 
 
 def cancel_unless_started(commands: Commands, frame: CancelFrame, cancel: Any = Commands.cancel) -> None:
@@ -155,6 +160,9 @@ BUGS = {
         {f"{REJECTIONS}.is_revoked": lambda *_: False}, "revoked issuer", 12
     ),
     "replaced-node-inherits-commands": break_command_rule({f"{REJECTIONS}.AGENT_KEY_REPLACED": ""}, "replaced key", 4),
+    "sessions-hold-nothing": break_backlog_holds("controller.sync.driver.start_holds", 0),
+    "imports-hold-nothing": break_backlog_holds("controller.sync.bundle.importer.start_holds", 0),
+    "holds-are-not-inherited": break_backlog_holds("federation.sync.backlog_holds.HoldAnnouncer.inherit_holds", 0),
 }
 
 

@@ -35,7 +35,7 @@ FIRST_SEEDS = {
     "nodes-fall-to-winner": 166,
     "not-reappended": 302,
     "old-keys-good": 44,
-    "old-versions-return": 27,
+    "old-versions-return": 263,
     "only-master-lifted": 79,
     "own-future-stands": 70,
     "parent-never-answers": 5,
