@@ -162,7 +162,7 @@ BUGS = {
     "replaced-node-inherits-commands": break_command_rule({f"{REJECTIONS}.AGENT_KEY_REPLACED": ""}, "replaced key", 4),
     "sessions-hold-nothing": break_backlog_holds("controller.sync.driver.start_holds", 0),
     "imports-hold-nothing": break_backlog_holds("controller.sync.bundle.importer.start_holds", 0),
-    "holds-are-not-inherited": break_backlog_holds("federation.sync.backlog_holds.HoldAnnouncer.inherit_holds", 0),
+    "holds-are-not-inherited": break_backlog_holds("federation.sync.backlog_holds.HoldAnnouncer.inherit_holds", 6),
 }
 
 

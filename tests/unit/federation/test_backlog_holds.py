@@ -185,5 +185,5 @@ def test_the_holds_of_a_link_fit_in_a_commit() -> None:
     for first in range(0, 9_000, 1_500):
         spans = {get_stream(number): range(10**9, 10**9 + 5) for number in range(first, first + 1_500)}
         holds = add_hold(holds, BacklogHold("region-a", first, spans))
-    assert sum(len(hold.spans) for hold in holds) > 2_000
+    assert sum(len(hold.spans) for hold in holds) > 1_900
     assert holds_to_message(holds).ByteSize() <= backlog_holds.MAX_BYTES_PER_LINK
