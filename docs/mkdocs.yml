@@ -91,6 +91,7 @@ nav:
       - reference/scripts.md
       - reference/restore-holds.md
       - reference/backlog-holds.md
+      - reference/opportunistic-connections.md
       - reference/errors.md
       - reference/log-lines.md
       - reference/metrics.md

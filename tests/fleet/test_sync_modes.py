@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import time
 from datetime import timedelta
+from itertools import pairwise
 from typing import Any
 
 import pytest
 
+from souverix.dial.contacts import CUT_OFF
 from souverix.v1 import controller_pb2, job_pb2
 from souverix.v1.connectivity_pb2 import SyncBacklog
 from souverix.v1.controller_pb2 import PEER_STATE_DISCONNECTED, PEER_STATE_LIVE, PEER_STATE_SCHEDULED
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.replication import count_unacknowledged, create_policy, only_peer, policy_versions
+from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
 
 
 def add_zone(fleet: Fleet, *sync_options: str) -> Controller:
@@ -111,6 +114,70 @@ def test_the_default_deadline_of_a_job_allows_for_an_opportunistic_link(fleet: F
     job = fleet.root.api.CreateJob(job_pb2.CreateJobRequest(domain="global", job_id="ping", spec=spec)).job
 
     assert job.spec.ttl.ToTimedelta() == timedelta(days=7 + 2 * 3)
+
+
+@pytest.mark.parametrize("gap_s", [11, 37, 61.5, 200])
+def test_an_opportunistic_zone_reconnects_within_two_seconds_of_a_silent_gap(fleet: Fleet, gap_s: float) -> None:
+    """The session is still open after the shortest gap. After the longer ones, attempts have timed out as well."""
+    zone = add_zone(fleet, "--sync=opportunistic")
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    for number in range(3):
+        with zone.gap():
+            create_policy(fleet.root, f"global/p{number}")
+            fleet.advance(seconds=gap_s)
+        assert len(policy_versions(zone, "global")) == number
+        fleet.advance(seconds=2.1)
+        assert len(policy_versions(zone, "global")) == number + 1
+
+
+def test_an_opportunistic_zone_reports_a_gap_and_backs_off_from_a_parent_that_refuses(fleet: Fleet) -> None:
+    zone = add_zone(fleet, "--sync=opportunistic")
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    with zone.gap():
+        fleet.advance(seconds=30)
+        assert only_peer(zone).last_error == CUT_OFF
+        fleet.root.stop()
+    fleet.advance(seconds=60)
+
+    attempt_times_ms = set()
+    for _ in range(60):
+        fleet.advance(seconds=1)
+        attempt_times_ms.add(only_peer(zone).next_attempt_time.ToMilliseconds())
+    delays_ms = [later - earlier for earlier, later in pairwise(sorted(attempt_times_ms))]
+    assert "Connection refused" in only_peer(zone).last_error
+    assert len(set(delays_ms)) >= 3
+    assert all(7_500 <= delay_ms <= 15_000 for delay_ms in delays_ms)
+
+
+@pytest.mark.parametrize("gap_s", [11, 61.5, 200])
+def test_an_opportunistic_agent_reconnects_within_two_seconds_of_a_silent_gap(fleet: Fleet, gap_s: float) -> None:
+    node = fleet.add_node("tram", settings={"opportunistic": True})
+    for _ in range(3):
+        with node.gap():
+            fleet.advance(seconds=gap_s)
+        link_count = node.log.count("linked")
+        fleet.advance(seconds=2.1)
+        assert node.log.count("linked") == link_count + 1
+
+
+def test_opportunistic_links_survive_renewals_and_a_failover(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    share_logs_between_replicas(monkeypatch)
+    lifetimes = {"machine_lifetime_h": 1 / 60, "controller_lifetime_h": 1 / 60}
+    region = fleet.add_controller("region", settings={"ca": lifetimes})
+    zone = fleet.add_controller("zone", region, settings={"ca": lifetimes, "sync": {"mode": "opportunistic"}})
+    node = fleet.add_node("tram", region, settings={"opportunistic": True})
+
+    fleet.advance(seconds=100)
+    assert zone.log.count("switched the parent link to the renewed certificate") >= 2
+    assert "not connected to the parent" not in zone.log
+    assert node.log.count("linked") >= 3
+
+    with fail_over_to_standby(region):
+        fleet.advance(seconds=1)
+    create_policy(fleet.root, "global/later")
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    assert policy_versions(zone, "global") == {"later": "v1"}
+    assert region.node_ids("mode = LIVE") == ["tram"]
 
 
 def test_a_manual_zone_syncs_only_on_request(fleet: Fleet) -> None:

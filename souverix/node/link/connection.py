@@ -10,12 +10,14 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
+from functools import cache
 from typing import TYPE_CHECKING, Any, Protocol
 
 import grpc
 import grpc.aio
 
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
+from souverix.dial.contacts import ContactDialer
 from souverix.dial.dialer import Connection as Connected
 from souverix.dial.dialer import Dialer, Unreachable
 from souverix.node.clock import Clock, wait_for_any
@@ -73,23 +75,34 @@ def new_dialler(certificate: AgentCertificate | None) -> Dialler:
 
     A stream is cancelled as soon as the server has accepted a renewed certificate on a separate connection.
     """
-    dialer = Dialer(CHANNEL_OPTIONS)
     has_failed = False
 
-    async def connect(addresses: Sequence[str], tls: ClientTls | None) -> Connected:
+    @cache
+    def get_dialer(plan: DialPlan) -> Dialer:
+        if plan.is_opportunistic:
+            return ContactDialer(lambda: plan.heartbeat_s, CHANNEL_OPTIONS)
+        return Dialer(CHANNEL_OPTIONS)
+
+    async def connect(plan: DialPlan, addresses: Sequence[str], tls: ClientTls | None) -> Connected:
         nonlocal has_failed
         if has_failed and tls and tls.tpm_keys:
-            await _check_server_and_tpm(tls.tpm_keys, addresses, tls.server_name)
+            # gRPC leaks memory for every channel that uses a TPM key, and retries during an outage would create
+            # thousands. These checks create no channel. An opportunistic dialer creates none until a server responds.
+            if not plan.is_opportunistic:
+                async with Dialer() as plain_dialer:
+                    await plain_dialer.fetch_certificate(addresses, tls.server_name)
+            await _check_tpm(tls.tpm_keys)
         has_failed = True
-        connection = await dialer.open(addresses, tls)
+        connection = await get_dialer(plan).open(addresses, tls)
         has_failed = False
         return connection
 
     @asynccontextmanager
     async def dial(plan: DialPlan) -> AsyncIterator[LinkCall]:
+        dialer = get_dialer(plan)
         tls = certificate.agent_tls() if certificate else None
         leader_watch = LeaderWatch(dialer, tls, open_stream, plan.random_source)
-        call = DialledCall(plan, dialer, connect(plan.next().addresses, tls), open_stream, leader_watch)
+        call = DialledCall(plan, dialer, connect(plan, plan.next().addresses, tls), open_stream, leader_watch)
 
         async def cancel_on_renewal() -> None:
             if certificate and tls:
@@ -112,14 +125,8 @@ def new_dialler(certificate: AgentCertificate | None) -> Dialler:
     return dial
 
 
-async def _check_server_and_tpm(keys: NodeKeys, addresses: Sequence[str], server_name: str | None) -> None:
-    """Raises `Unreachable` unless a server responds and the TPM keys work.
-
-    This check creates no gRPC channel. gRPC leaks memory for every channel that uses a TPM key, and retries during an
-    outage would create thousands.
-    """
-    async with Dialer() as dialer:
-        await dialer.fetch_certificate(addresses, server_name)
+async def _check_tpm(keys: NodeKeys) -> None:
+    """Raises `Unreachable` unless the TPM keys work."""
     try:
         await keys.tpm.run(keys.check)
     except TpmError as error:
