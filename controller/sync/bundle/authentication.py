@@ -25,9 +25,11 @@ async def open_bundle(file: BinaryIO, state: FederationState, parent: ParentSect
     find_public_key = partial(_find_public_key, state, parent)
     new_keys = _read_new_root_key(state, bundle.genesis)
     proof = bundle.get_key_proof(lambda key: key in new_keys or bool(find_public_key(key)))
-    _check_trusted(state, proof, is_new_root_key=proof.anchor in new_keys)
     anchor_key = new_keys.get(proof.anchor) or find_public_key(proof.anchor)
-    return await asyncio.to_thread(bundle.open, proof, anchor_key)
+    # The signature is checked first, so that a forgery that names a former key cannot pass for an outdated bundle.
+    reader = await asyncio.to_thread(bundle.open, proof, anchor_key)
+    _check_trusted(state, proof, is_new_root_key=proof.anchor in new_keys)
+    return reader
 
 
 def _read_new_root_key(state: FederationState, genesis: Genesis | None) -> dict[KeyName, bytes]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 from collections.abc import Sequence
+from unittest.mock import Mock
 
 import pytest
 
@@ -95,6 +96,18 @@ async def test_a_replaced_key_cannot_endorse_a_second_successor(
     zone.change_key(root)
     root.receive_from(zone)
     assert await rejection(root, thief, [forged]) is BundleErrorReason.KEY_REVOKED
+
+
+async def test_a_forgery_that_names_a_replaced_key_is_reported_as_a_forgery(
+    root: MemoryController, zone: MemoryController, thief: Ed25519Signer
+) -> None:
+    old_key = zone.signer
+    zone.change_key(root)
+    root.receive_from(zone)
+    forger = Mock(key_id=old_key.key_id, sign=thief.sign)
+
+    assert await rejection(root, old_key, []) is BundleErrorReason.KEY_REVOKED
+    assert await rejection(root, forger, []) is BundleErrorReason.SIGNATURE_INVALID
 
 
 @pytest.mark.parametrize("is_voided", [False, True])
