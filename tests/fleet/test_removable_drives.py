@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import errno
+import re
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from souverix.cli.commands.trust import enrollment
 from souverix.cli.exit_codes import ExitCode
+from souverix.cli.requests import send
+from souverix.cli.session import Session
 from tests.fleet.fleet import Controller, Fleet
 from tests.support.fat_drive import FatDrive
 
@@ -65,6 +70,35 @@ def test_an_unwritable_drive_is_detected_before_anything_is_created(
 
     assert root.ctl("get tokens -o json").json["tokens"] == tokens["tokens"]
     root.ctl("get domain island", code=ExitCode.NOT_FOUND)
+    assert not any(drive.path.iterdir())
+
+
+def test_a_token_is_named_if_the_drive_fails_after_the_check(
+    fleet: Fleet, drive: FatDrive, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(enrollment, "require_creatable", lambda _: None)
+    drive.write_errno = errno.EIO
+
+    error = fleet.root.ctl("create token global --user bob --out", drive.path / "token", code=ExitCode.FAILED).err
+
+    [command] = re.findall("`souverixctl (delete token .*)`", error)
+    fleet.root.ctl(command)
+
+
+def test_a_repeated_token_request_fails_because_it_returns_no_secret(
+    fleet: Fleet, drive: FatDrive, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def send_twice(session: Session, request: Any, option_values: Any) -> Any:
+        send(session, request, option_values)
+        return session.connection.call(request)
+
+    monkeypatch.setattr(enrollment, "send", send_twice)
+
+    error = fleet.root.ctl(
+        "create token global --user bob --request-id repeated --out", drive.path / "token", code=ExitCode.FAILED
+    ).err
+
+    assert "the response with its secret was lost" in error
     assert not any(drive.path.iterdir())
 
 

@@ -22,9 +22,10 @@ from souverix.cli.resources import Resource
 from souverix.cli.results import present_write, scoped_id
 from souverix.cli.session import Session, Verbs
 from souverix.cli.waiting import add_wait
-from souverix.client.errors import BadInput
+from souverix.client.errors import BadInput, ClientError
 from souverix.formatting import enum_field_name
 from souverix.settings.options import combined, option
+from souverix.trust.errors import FilesUnusable
 from souverix.trust.files import write_file
 from souverix.v1 import enrollment_pb2
 
@@ -162,9 +163,8 @@ def create_token(session: Session, out: Path | None, relay: bool, **option_value
     apply_options(request.spec, {**option_values, "kind": kind, "name": name})
     apply_options(request.spec.node_spec, option_values)
     reply = send(session, request, option_values)
-    if out is not None and reply.secret:
-        token = reply.full_token or f"{reply.secret}\n{reply.root_fingerprint}"
-        write_file(out, f"{token}\n".encode(), private=True, replace=False)
+    if out is not None and not request.validate_only:
+        _save_token(reply, out)
     if session.output.is_table and reply.secret and not reply.full_token:
         session.output.warn(
             "the controller does not advertise an enrollment address, so this token works only with "
@@ -181,6 +181,19 @@ def create_token(session: Session, out: Path | None, relay: bool, **option_value
         session.output.note("this token cannot be shown again; keep it secret, because anyone who has it can join")
     if not name:
         warn_about_child_controllers(session, reply.token.domain, "nodes")
+
+
+def _save_token(reply: enrollment_pb2.CreateJoinTokenResponse, path: Path) -> None:
+    """Writes a new token to a file. Raises a `ClientError` that names the token if its secret is lost."""
+    name = scoped_id(reply.token)
+    advice = f"revoke it with `souverixctl delete token {name}`, and create another token"
+    if not reply.secret:
+        raise ClientError(f"token {name} was created, but the response with its secret was lost", advice)
+    token = reply.full_token or f"{reply.secret}\n{reply.root_fingerprint}"
+    try:
+        write_file(path, f"{token}\n".encode(), private=True, replace=False)
+    except FilesUnusable as error:
+        raise ClientError(f"token {name} was created, but not saved: {error}", advice) from error
 
 
 TOKENS.add_get("Token secrets are not stored, so they cannot be shown.")
