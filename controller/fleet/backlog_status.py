@@ -20,7 +20,7 @@ from federation.events.identifiers import Key, Lane
 from federation.state.backlog_holds import BacklogHold, count_missing_events
 from federation.state.state import FederationState
 from souverix.formatting import format_count
-from souverix.v1 import command_pb2
+from souverix.v1 import command_pb2, node_pb2
 
 #: Maximum number of names in a description.
 MAX_LISTED_NAMES: Final = 3
@@ -54,7 +54,7 @@ class HeldWork:
         node = self._assignments.read_node(f"nodes/{node_id}")
         specs, held_names = node.effective.desired.components, node.find_backlog_held_components()
         changes = [
-            describe_spec_change(node.report.get_component_state(name), specs[name])
+            describe_spec_change(node.report.component(name) or node_pb2.ComponentState(name=name), specs[name])
             for name in sorted(held_names & node.unapplied_components())
         ]
         released = self._commands.get(node_id, []) + [

@@ -151,10 +151,27 @@ def test_a_zone_runs_its_own_commands_during_a_hold_and_says_what_is_held(
     sites.wait(35)
     (item,) = zone.attention("BACKLOG_HELD")
     assert re.match(r"zone-control holds 1 command \(commands/\S+\).* lacks \d+ events?\. ", item.cause)
-    assert "holds 1 command" in zone.ctl("federation status").out
+    status = zone.ctl("federation status").out
+    assert "holds 1 command" in status
+    assert "--lift-hold" in zone.ctl(re.findall("run: souverixctl (.*)", status)[0], "-o", "json").out
+    [command] = re.findall(r"commands/(\w+)", item.cause)
+    assert "the command is held" in zone.ctl("command results --wait-timeout 1s", command, code=7).err
     sites.fleet.heal(zone)
     sites.wait(RECONNECT_TIME_S + 35)
     assert not zone.attention("BACKLOG_HELD")
+
+
+def test_the_preview_of_a_lift_names_a_component_that_the_node_has_not_reported(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root, zone = sites.fleet.root, sites.fleet.add_controller("zone")
+    sites.add_node("n1", zone)
+    disconnect(sites, zone)
+    for colour in ("red", "mistake"):
+        root.ctl(f"set desired-state n1 --config till:colour={colour}")
+    sync_until_withdrawal(sites, zone, monkeypatch)
+
+    assert "the configuration of till" in zone.ctl("command apply-desired n1 --lift-hold --dry-run").err
 
 
 def test_a_hold_survives_a_failover_and_a_restore(

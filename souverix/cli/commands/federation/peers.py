@@ -304,6 +304,7 @@ def status(session: Session, domain: str) -> None:
         )
     if controller_status.backlog_hold:
         session.output.line(styled(f"incomplete sync: the controller {controller_status.backlog_hold}", "yellow"))
+        session.output.line("  for the next step, run: souverixctl get attention --kind backlog-held")
     if controller_status.leader:
         session.output.line(
             f"lease {format_lease(controller_status)}", f"fencing token {controller_status.fencing_token}"

@@ -175,6 +175,11 @@ class _ResultPrinter:
             node_count = format_count(sum(len(group.nodes) for group in omitted), "node")
             self._output.line(f"and {format_count(len(omitted), 'other result')} from {node_count}")
         self._output.line(self._format_totals())
+        if any(delivery.reason == "WAITS_FOR_BACKLOG" for delivery in self._progress.pending.values()):
+            self._output.note(
+                "WAITS_FOR_BACKLOG: the command is held until the rest of a sync backlog or bundle has arrived; "
+                "run `souverixctl federation status` at the node's controller"
+            )
 
     def _group_pending(self) -> list[_Group]:
         nodes_by_status: dict[tuple[str, str], list[str]] = {}
