@@ -10,8 +10,8 @@ from typing import BinaryIO, Generic, Protocol, TypeVar
 from rich.filesize import decimal
 
 from souverix.client.errors import ApiError, BadInput, ClientError
-from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
-from souverix.formats.bundle.file_names import names_earlier_export
+from souverix.formats.bundle.errors import INVALID_BUNDLE_REASONS, BundleErrorReason, InvalidBundle
+from souverix.formats.bundle.file_names import names_same_or_earlier_export
 from souverix.formatting import format_count
 from souverix.internal.v1 import bundle_pb2
 from souverix.v1 import controller_pb2, payload_pb2, release_pb2
@@ -39,7 +39,7 @@ _REPLACEABLE_REASONS = frozenset(
 )
 
 #: The error reasons that concern only one file, so that the other files can still be imported.
-_SKIPPED_REASONS = _REPLACEABLE_REASONS | {*BundleErrorReason, "BUNDLE_BATCH_SIGNATURE_INVALID"}
+_SKIPPED_REASONS = _REPLACEABLE_REASONS | INVALID_BUNDLE_REASONS
 
 #: The error reasons for a bundle that cannot be previewed, but whose import can repair a log or record a lost grant.
 RECOVERY_REASONS = ("BUNDLE_CHAIN_CONFLICT", "BUNDLE_EXPORTER_NOT_ADMITTED", "BUNDLE_INTERRUPTED")
@@ -106,17 +106,17 @@ def describe_missing_payloads(summary: controller_pb2.ExportSummary) -> Iterator
 
 
 def read_header(file: BinaryIO) -> bundle_pb2.Manifest:
-    """Returns the manifest fields that identify a volume, without verifying them. Raises `OSError`.
+    """Returns the manifest fields that identify a volume, without verifying them.
 
-    Returns an empty manifest for a corrupt file, so that the file is still uploaded and its rejection is recorded in
-    the audit log.
+    Returns an empty manifest for a corrupt or unreadable file, so that the file is still uploaded and its rejection is
+    recorded in the audit log.
     """
     # Imported lazily, because many commands load this module and few need cryptography.
     from souverix.formats.bundle.reader import read_unverified_manifest
 
     try:
         manifest = read_unverified_manifest(file)
-    except InvalidBundle:
+    except (InvalidBundle, OSError):
         return bundle_pb2.Manifest()
     return bundle_pb2.Manifest(
         set_id=manifest.set_id[:_MAX_ID_CHARS],
@@ -208,7 +208,8 @@ class BundleFiles(Generic[File]):
     def describe_missing_volumes(self, results: Mapping[File, controller_pb2.ImportResult]) -> list[str]:
         """Returns a warning for each export that is incomplete."""
         return [
-            f"the bundle from {result.exporter} is incomplete without {_format_volumes(volumes, result)}"
+            f"the bundle from {result.exporter} is incomplete without {_format_volumes(volumes, result)}; a site holds "
+            "the commands and updates of such a bundle until you import the rest or a newer bundle"
             for result in {volume.set_id: volume for volume in results.values()}.values()
             if (volumes := self._find_missing_volumes(result))
         ]
@@ -257,7 +258,7 @@ class BundleFiles(Generic[File]):
             if other_file not in blocked_files and not result.missing_volumes
         ]
         if not header.exporter:  # The manifest is unreadable, as in an empty file.
-            return any(names_earlier_export(file.name, bundle) for bundle in complete_bundles)
+            return any(names_same_or_earlier_export(file.name, bundle) for bundle in complete_bundles)
         return any(
             bundle.exporter == header.exporter and _get_age_order(bundle) >= _get_age_order(header)
             for bundle in complete_bundles

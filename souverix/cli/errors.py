@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from souverix.cli.exit_codes import ExitCode
 from souverix.client import StatusCode
 from souverix.client.errors import ApiError, BadInput, ClientError, WaitedTooLong
-from souverix.formats.bundle.errors import BundleErrorReason
+from souverix.formats.bundle.errors import INVALID_BUNDLE_REASONS
 from souverix.join.errors import JoinRejected, JoinUnavailable
 from souverix.trust.errors import FilesUnusable, FileUnwritable, KeyUnavailable, KeyUnreadable, NameInvalid, TrustError
 
@@ -75,7 +75,7 @@ class _Unavailable(ClientError):
 def exit_code_for_error(error: ClientError) -> ExitCode:
     """Returns the exit code for an error."""
     # The controller reports an invalid argument, but `bundle import` may have imported other files.
-    if isinstance(error, ApiError) and error.reason in set(BundleErrorReason):
+    if isinstance(error, ApiError) and error.reason in INVALID_BUNDLE_REASONS:
         return ExitCode.NOT_INTACT
     kind = error.code if isinstance(error, ApiError) else type(error)
     default_code: ExitCode = getattr(error, "exit_code", ExitCode.FAILED)

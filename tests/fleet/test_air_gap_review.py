@@ -402,7 +402,7 @@ def test_several_volumes_are_previewed_together(fleet: Fleet, island: Controller
 def test_a_missing_volume_is_named(fleet: Fleet, island: Controller, options: tuple[str, ...]) -> None:
     first, _, third = export_volumes(fleet, island)
 
-    assert "without volumes 2, 3 of 3" in island.ctl("bundle import", first).err
+    assert "without volumes 2, 3 of 3; a site holds" in island.ctl("bundle import", first).err
     error = island.ctl("bundle import", third, *options, code=ExitCode.FAILED).err
 
     assert "such as volume 2 of 3" in error

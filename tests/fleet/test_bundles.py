@@ -135,6 +135,18 @@ def test_damaged_files_do_not_block_their_replacement(
     assert "NOT_A_BUNDLE" in {entry.record.reason for entry in audit_entries(island, "ImportBundle")}
 
 
+def test_a_read_error_names_its_file_and_does_not_block_the_others(fleet: Fleet, island: Controller) -> None:
+    [unreadable] = fleet.root.export_bundle(island)
+    unreadable.unlink()
+    unreadable.symlink_to("/proc/self/mem")  # Reading its first bytes fails with EIO.
+    create_policy(fleet.root, "global/sip")
+
+    output = island.ctl("bundle import", unreadable, *fleet.root.export_bundle(island))
+
+    assert f"{unreadable.name}: failed to read the file: Input/output error" in output.err
+    assert "sip" in policy_versions(island, "global")
+
+
 def test_a_bad_signature_fails_the_import_despite_a_newer_bundle(fleet: Fleet, island: Controller) -> None:
     [forged] = fleet.root.export_bundle(island)
     set_id = fleet.ctl("bundle", "inspect", forged, "-o", "json").json["setId"].encode()

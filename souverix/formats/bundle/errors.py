@@ -26,6 +26,10 @@ class BundleErrorReason(enum.StrEnum):
     ROOT_CHAIN_INVALID = "BUNDLE_ROOT_CHAIN_INVALID"
 
 
+#: The API error reasons for an invalid file. Only a controller can detect forged events, because it has their keys.
+INVALID_BUNDLE_REASONS = frozenset({*BundleErrorReason, "BUNDLE_BATCH_SIGNATURE_INVALID"})
+
+
 class InvalidBundle(Exception):
     """The file is not a valid bundle. Retrying with the same file does not help."""
 

@@ -14,10 +14,10 @@ def format_file_name(manifest: bundle_pb2.Manifest, volume: int, volumes: int) -
     return f"{_format_prefix(manifest)}{manifest.counter}{volume_suffix}.svxb"
 
 
-def names_earlier_export(name: str, manifest: bundle_pb2.Manifest) -> bool:
-    """Returns whether a file name belongs to an export that precedes `manifest`, between the same controllers."""
+def names_same_or_earlier_export(name: str, manifest: bundle_pb2.Manifest) -> bool:
+    """Returns whether a file name belongs to `manifest`'s export, or to an earlier one for the same link."""
     match = re.fullmatch(rf"{re.escape(_format_prefix(manifest))}([0-9]{{1,20}})(\.[0-9]+-of-[0-9]+)?\.svxb", name)
-    return match is not None and int(match[1]) < manifest.counter
+    return match is not None and int(match[1]) <= manifest.counter
 
 
 def _format_prefix(manifest: bundle_pb2.Manifest) -> str:

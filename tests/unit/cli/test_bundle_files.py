@@ -8,6 +8,8 @@ import grpc
 import pytest
 
 from souverix.cli.bundles import BundleFiles
+from souverix.cli.errors import exit_code_for_error
+from souverix.cli.exit_codes import ExitCode
 from souverix.client.errors import ApiError, ClientError
 from souverix.internal.v1.bundle_pb2 import Manifest
 from souverix.v1.controller_pb2 import IMPORT_OUTCOME_APPLIED, IMPORT_OUTCOME_GAP, ImportResult
@@ -62,6 +64,7 @@ def test_only_a_complete_newer_bundle_replaces_a_rejected_file(
     [
         ("region-to-island-9.svxb", True),
         ("region-to-island-9.2-of-3.svxb", True),
+        ("copy/region-to-island-10.svxb", True),
         ("region-to-island-11.svxb", False),
         ("ship-to-island-9.svxb", False),
         ("notes.svxb", False),
@@ -96,3 +99,10 @@ def test_a_rejection_that_concerns_the_controller_stops_the_import_and_names_the
         reject(BundleFiles({OLD: build_header(9)}), OLD, "BUNDLE_CHAIN_CONFLICT")
 
     assert raised.value.message == f"{OLD}: rejected"
+
+
+def test_forged_events_have_the_exit_code_of_an_integrity_failure() -> None:
+    error = ApiError(grpc.StatusCode.FAILED_PRECONDITION, "rejected", "ImportBundle", "")
+    error.reason = "BUNDLE_BATCH_SIGNATURE_INVALID"
+
+    assert exit_code_for_error(error) is ExitCode.NOT_INTACT

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import BinaryIO
 
 import click
 from rich.filesize import decimal
@@ -125,14 +126,15 @@ class BundleImport:
                     size_bytes = path.stat().st_size
                     progress.update(task, description=f"sending {names[index]}", total=size_bytes)
                     with path.open("rb") as file:
+                        chunks = self._read_chunks(path, file)
                         yield controller_pb2.ImportBundleRequest(
-                            data=file.read(CHUNK_BYTES),
+                            data=next(chunks, b""),
                             size_bytes=size_bytes,
                             check_only=check_only,
                             pause_rollouts=self._pause_rollouts,
                             next_volume=index > 0,
                         )
-                        while data := file.read(CHUNK_BYTES):
+                        for data in chunks:
                             yield controller_pb2.ImportBundleRequest(data=data)
                             progress.update(task, completed=file.tell())
 
@@ -154,6 +156,14 @@ class BundleImport:
         raise ClientError(
             f"the controller did not report the result for {paths[-1]}", "it is safe to run the command again"
         )
+
+    def _read_chunks(self, path: Path, file: BinaryIO) -> Iterator[bytes]:
+        """Yields a file's data up to the first read error, so that the controller rejects only this file."""
+        try:
+            while data := file.read(CHUNK_BYTES):
+                yield data
+        except OSError as error:
+            self._output.warn(f"{path.name}: failed to read the file: {error.strerror}")
 
     def _print_preview(self, results: _Results, preview: controller_pb2.ImportPreview) -> None:
         print_line = self._output.wrapped_line
