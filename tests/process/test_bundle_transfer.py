@@ -71,7 +71,18 @@ class Site:
         (self.inbox / name).write_bytes(content)
 
     def list_files(self, directory: str) -> set[str]:
-        return {file.name for file in (self.state / directory).iterdir()}
+        return {file.name for file in (self.state / directory / "peer").iterdir()}
+
+    def wrap_cp(self, script: str) -> None:
+        """Replaces `cp` in the recipe with a shell function. Its arguments are an option, the source and the target."""
+        with self._settings.open("a") as file:
+            file.write(f"cp() {{ {script}; }}\n")
+
+
+def backdate(*files: Path) -> None:
+    week_ago_s = time.time() - 7 * 86_400
+    for file in files:
+        os.utime(file, (week_ago_s, week_ago_s))
 
 
 @pytest.fixture(scope="module")
@@ -99,9 +110,9 @@ def test_a_site_recovers_from_damaged_transfers_without_help(root: Site, island:
     assert island.list_files("rejected") == {first.name}
 
     lost = root.export("island")
-    week_ago_s = time.time() - 7 * 86_400
-    for old_file in (first, island.state / "rejected" / first.name):
-        os.utime(old_file, (week_ago_s, week_ago_s))
+    interrupted = first.with_name(f".{first.name}.partial")
+    interrupted.touch()
+    backdate(first, interrupted, island.state / "rejected/peer" / first.name)
     root.ctl("create", "policy", "global/till", "--version", "till=1.0", "--yes")
     intact = root.export("island")
     assert set(intact.parent.iterdir()) == {lost, intact}
@@ -139,3 +150,63 @@ def test_files_stay_pending_after_a_failure_that_is_not_damage(root: Site) -> No
 
     assert f"{misaddressed.name}: the bundle was exported for" in root.start("souverix-inbox@import", ExitCode.CONFLICT)
     assert root.list_files("pending") == {misaddressed.name}
+
+
+def test_a_peers_file_neither_replaces_nor_blocks_the_bundle_of_another_peer(root: Site, island: Site) -> None:
+    bundle, misaddressed = root.export("island"), island.export("global")
+    island.receive(bundle.name, bundle.read_bytes())
+    for peer in ("earlier", "sooner"):
+        (directory := island.inbox.with_name(peer)).mkdir()
+        (directory / bundle.name).write_bytes(misaddressed.read_bytes())
+
+    assert "APPLIED" in island.start("souverix-inbox@import", ExitCode.CONFLICT)
+    assert island.list_files("pending") == set()
+
+
+@pytest.mark.parametrize("size_bytes", [0, -100])
+def test_a_damaged_copy_does_not_displace_a_bundle_that_awaits_its_import(
+    root: Site, island: Site, size_bytes: int
+) -> None:
+    bundle = root.export("island")
+    island.receive(bundle.name, bundle.read_bytes())
+    island.start("souverix-inbox@review")
+    backdate(island.state / "pending/peer" / bundle.name)
+    island.receive(bundle.name, bundle.read_bytes()[:size_bytes])
+
+    assert "APPLIED" in island.start("souverix-inbox@import")
+
+
+def test_a_failed_review_deletes_no_old_bundle(root: Site, island: Site) -> None:
+    old, damaged = root.export("island"), root.export("island")
+    island.receive(old.name, old.read_bytes())
+    island.start("souverix-inbox@review")
+    backdate(island.state / "pending/peer" / old.name)
+    island.receive(damaged.name, b"")
+
+    island.start("souverix-inbox@review", ExitCode.NOT_INTACT)
+    assert island.list_files("pending") == {old.name, damaged.name}
+
+    new = root.export("island")
+    island.receive(new.name, new.read_bytes())
+    island.start("souverix-inbox@review")
+    assert island.list_files("pending") == {damaged.name, new.name}
+
+
+def test_a_file_that_is_replaced_while_it_is_collected_is_not_lost(root: Site, island: Site) -> None:
+    bundle = root.export("island")
+    content = bundle.read_bytes()
+    island.receive(bundle.name, content[:-100])
+    island.wrap_cp(f'command cp "$@" && mv {shlex.quote(str(bundle))} "$2"')
+
+    island.start("souverix-inbox@import", ExitCode.NOT_INTACT)
+
+    assert (island.inbox / bundle.name).read_bytes() == content
+
+
+def test_a_file_that_cannot_be_collected_fails_the_service(island: Site) -> None:
+    island.receive("unreadable.svxb", b"")
+    island.wrap_cp("false")
+
+    island.start("souverix-inbox@import", ExitCode.FAILED)
+
+    assert (island.inbox / "unreadable.svxb").exists()
