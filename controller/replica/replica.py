@@ -167,7 +167,6 @@ class Replica:
         self.nodes_observed_ms = 0
         #: Returns the record of the bundles exchanged with a peer, without blocking.
         self.get_bundle_history: Callable[[str], bundle_pb2.LedgerPeer | None] = lambda _: None
-        #: Wait for this before acting on nodes.
         self._observed_since_ms = 0
         self._is_leader_stalled = False
         self.routes = Routes(self.state, config.controller.domain)

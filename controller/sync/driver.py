@@ -508,7 +508,8 @@ class SessionDriver:
         if applied_commit.authority_changed or applied_commit.select_keys(DOMAIN_SPEC):
             self._tree_changed = True
         self._is_routine = self._is_routine and self._may_delay(applied_commit)
-        self.session.inherit_holds()
+        if applied_commit.holds_changed or applied_commit.authority_changed:
+            self.session.inherit_holds()
         if self.downstream is not None:
             self.downstream.on_commit(applied_commit)
         self._schedule_wake()

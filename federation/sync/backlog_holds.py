@@ -57,18 +57,22 @@ class HoldAnnouncer:
         return any(not self._is_held_here(hold) for hold in self._holds)
 
     def inherit_holds(self) -> None:
-        """Adds this controller's own holds. Call it for every commit, because a hold can end before it is sent."""
-        if self._own_holds is not self._scope.state.backlog_holds:
-            self._own_holds = self._scope.state.backlog_holds
-            for hold in self._own_holds:
-                self._holds = add_hold(self._holds, hold.restrict(self._is_sent))
+        """Adds this controller's own holds, for the streams that the child receives.
+
+        Call it for every commit that changes the holds, because a hold can end before it is sent, and for every commit
+        that changes the tree, because the backlog can declare a domain in the child's subtree.
+        """
+        self._own_holds = self._scope.state.backlog_holds
+        for hold in self._own_holds:
+            self._holds = add_hold(self._holds, hold.restrict(self._is_sent))
 
     def poll(self, is_at_rest: Callable[[], bool]) -> list[sync_pb2.Frame]:
         """Returns an announcement if the holds have changed. It must be sent before any further events.
 
         `is_at_rest` returns whether the child has stored or rejected every event that can be sent.
         """
-        self.inherit_holds()
+        if self._own_holds is not self._scope.state.backlog_holds:
+            self.inherit_holds()
         self._holds = tuple(hold for hold in self._holds if not self._has_ended(hold, is_at_rest))
         if self._holds == self._announced_holds:
             return []

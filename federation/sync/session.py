@@ -218,7 +218,7 @@ class SyncSession:
         return self._pump(now_ms)
 
     def inherit_holds(self) -> None:
-        """Passes this controller's backlog holds on to a child. Call it for each commit, unlike `on_commit`."""
+        """Passes this controller's backlog holds on to a child. See `HoldAnnouncer.inherit_holds`."""
         if self._hold_announcer is not None:
             self._hold_announcer.inherit_holds()
 
