@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from controller.features.rollouts.nodes import RolloutSelection
+from controller.features.rollouts.nodes import NodeClass, RolloutSelection
 from controller.features.rollouts.rollout import Rollout
 from controller.features.rollouts.waves import Rows
 from controller.fleet.assignment.assigned import Assignments
@@ -22,14 +22,27 @@ def find_held_nodes(state: FederationState, rollout: Rollout, selection: Rollout
     revisions = [revision.rollout for revision in history.revisions] if history else filter(None, [rollout.id])
     rollout_holds = find_rollout_holds(state, rollout.domain_rollout, revisions)
     assignments = Assignments(state, domain)
+    edits = assignments.get_held_edits()
+    edited_names = {name for edit in edits for spec in edit.specs for name in spec.components}
+    rollback_target = (history.name, history.stable.id) if history and history.stable else None
+    rollback_holds = {hold for edit in edits if (edit.policy, edit.pin) == rollback_target for hold in edit.holds}
 
     def is_held(index: int) -> bool:
         subject, node_class = f"nodes/{selection.node_id(index)}", selection.classes[selection.class_indexes[index]]
-        if not node_class.is_rollback and holds_node(state, domain, subject, rollout_holds):
+        if holds_node(state, domain, subject, rollback_holds if node_class.is_rollback else rollout_holds):
             return True
-        if rollout.job or not (assignments.get_held_edits() or find_node_holds(state, domain, subject)):
+        if rollout.job:
             return False
-        held_names = assignments.read_node(subject).find_backlog_held_components()
-        return bool(held_names) and (node_class.touched is None or not held_names.isdisjoint(node_class.touched))
+        # Reading a node is too slow to do for all nodes of an unrelated rollout.
+        if not (_touches(node_class, edited_names) or find_node_holds(state, domain, subject)):
+            return False
+        return _touches(node_class, assignments.read_node(subject).find_backlog_held_components())
 
-    return np.array(list(filter(is_held, np.flatnonzero(selection.startable()).tolist())), np.int64)
+    # A held node leaves its turn to another member of its redundancy group, so all members must be checked.
+    candidates = np.flatnonzero(selection._replace(group_limits=None).startable())
+    return np.array(list(filter(is_held, candidates.tolist())), np.int64)
+
+
+def _touches(node_class: NodeClass, names: set[str]) -> bool:
+    """Returns whether a node's next step may change one of the named components."""
+    return bool(names) and (node_class.touched is None or not names.isdisjoint(node_class.touched))
