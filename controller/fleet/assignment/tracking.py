@@ -472,8 +472,10 @@ class _StepTracker:
         if is_taken_over(node.record, step) or self._is_undeliverable(step):
             return False
         expected_states = node.expected_components(node.rendered, _get_component_names(step))
-        if comparable_specs(expected_states) == comparable_specs(step.components) or node.blocker:
+        if comparable_specs(expected_states) == comparable_specs(step.components):
             return True
+        if node.blocker or node.is_step_held(step):
+            return True  # The node is not sent the new values.
         if step.state == StepPhase.STUCK.value or not (expected_states and self._has_effect(step)):
             return False
         previous_components = {component.name: component for component in step.components}
