@@ -57,8 +57,11 @@ class BacklogHold:
         return hash((self.link, self.start_hlc))
 
     def covers(self, domain: str, write: Write) -> bool:
-        """Returns whether a write in `domain` is part of the backlog."""
-        return write.sequence in self.spans.get(StreamId(domain, write.origin, write.aspect.lane), ())
+        """Returns whether a write in `domain` is part of the backlog, or edits a value that is, and may repeat it."""
+        return any(
+            sequence in self.spans.get(StreamId(domain, origin, write.aspect.lane), ())
+            for origin, sequence in (write.dot, *write.context)
+        )
 
     def is_complete(self, get_position: GetPosition) -> bool:
         """Returns whether a controller with the given positions has the whole backlog."""
@@ -92,6 +95,8 @@ def add_hold(holds: BacklogHolds, new_hold: BacklogHold) -> BacklogHolds:
     if len(earlier) < MAX_HOLDS_PER_LINK and _estimate_bytes(new_hold) <= free_bytes:
         return (*holds, new_hold)
     extended = _truncate(_extend(earlier[-1], new_hold), free_bytes + _estimate_bytes(earlier[-1]))
+    # Neither a lift nor a bundle that precedes the new backlog may release it.
+    extended = replace(extended, start_hlc=max(extended.start_hlc, new_hold.start_hlc))
     return tuple(extended if hold is earlier[-1] else hold for hold in holds)
 
 

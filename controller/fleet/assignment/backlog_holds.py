@@ -4,10 +4,11 @@
     a command                                           Its deliveries.
     a node's override, tags, labels, pins or placement  All updates of that node.
     a revision that nodes get without a step            Its components, on the nodes that it or its predecessor selects.
-    any record of a staged policy or job                New steps of that rollout, except rollbacks.
+    any record of a staged policy or job                New steps of that rollout, except rollbacks to a revision that
+                                                        is not held.
 
-Everything else continues, including all that was written below the interrupted link. An administrator can lift the
-holds for selected nodes, which a `BacklogLift` record then remembers.
+An edit of a held value is held too. Everything else continues, including the commands that were issued below the
+interrupted link. An administrator can lift the holds for selected nodes, which a `BacklogLift` record then remembers.
 """
 
 from __future__ import annotations
@@ -102,16 +103,19 @@ class HeldEdit(NamedTuple):
 
 
 def iter_held_edits(state_view: StateView, history: PolicyHistory) -> Iterator[HeldEdit]:
-    """Yields a policy's held baseline, and its held staged revisions, which a new or retagged node can have pinned."""
-    for position, revision in enumerate(history.revisions):
-        is_assignable = revision.is_staged or revision is history.baseline
-        if is_assignable and (holds := _find_revision_holds(state_view, revision)):
-            specs = [revision.spec]
-            for earlier in history.revisions[position + 1 :]:
-                specs.append(earlier.spec)
-                if earlier.is_stable and not _find_revision_holds(state_view, earlier):
-                    break
+    """Yields a policy's held baseline, and its held staged revisions, which a new or retagged node can have pinned.
+
+    A revision inherits the holds of the revisions that it builds on, because it repeats their values.
+    """
+    inherited_holds: set[BacklogHold] = set()
+    specs: list[PolicySpec] = []
+    for revision in reversed(history.revisions):
+        holds = inherited_holds | _find_revision_holds(state_view, revision)
+        specs = [revision.spec] if revision.is_stable and not holds else [*specs, revision.spec]
+        if holds and (revision.is_staged or revision is history.baseline):
             yield HeldEdit(history.name, holds, specs, revision.id if revision.is_staged else "")
+        if not revision.is_loser:
+            inherited_holds = holds
 
 
 def _find_revision_holds(state_view: StateView, revision: Revision) -> set[BacklogHold]:
