@@ -233,6 +233,92 @@ def test_a_withdrawn_override_waits(sites: Sites, monkeypatch: pytest.MonkeyPatc
     assert node.versions == ["2.0-mistake"]
 
 
+@pytest.mark.parametrize("resource", ["desired-state n1", "policy zone/sip --yes"])
+def test_a_local_edit_does_not_release_the_held_value_that_it_keeps(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch, resource: str
+) -> None:
+    root, zone = sites.fleet.root, sites.fleet.add_controller("zone")
+    node = sites.add_node("n1", zone)
+    root.ctl("create policy zone/sip --version sip=1.0 --yes")
+    root.ctl("set authority zone --sync opportunistic")
+    sites.wait(5)
+    disconnect(sites, zone)
+    for version in ("2.0", "2.0-mistake"):
+        root.ctl(f"set {resource} --version sip={version}")
+    sync_until_withdrawal(sites, zone, monkeypatch)
+
+    zone.ctl(f"set {resource} --config sip:route=new")
+    sites.wait(30)
+
+    assert not node.restarts
+
+
+def test_a_held_job_waits_on_all_members_of_a_redundancy_group(
+    sites: Sites, sent: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root, zone = sites.fleet.root, sites.fleet.add_controller("zone")
+    root.ctl("set domain global --redundancy-label pair --yes")
+    pair = sites.add_pair("oslo", zone)
+    root.ctl("set authority zone --sync opportunistic")
+    sites.wait(5)
+    disconnect(sites, zone)
+    root.ctl("create job zone/bounce --action 'restart sip' --max-unavailable 2 --soak-time 10s --yes")
+    root.ctl("create policy global/mistake --node-tag none --version sip=1.0 --yes")
+
+    sync_until_withdrawal(sites, zone, monkeypatch)
+    sites.wait(30)
+    assert not sent
+
+    sites.fleet.heal(zone)
+    sites.wait_until(lambda: all(node.restarts for node in pair))
+
+
+def test_a_node_does_not_roll_back_to_a_held_revision(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
+    root, zone = sites.fleet.root, sites.fleet.add_controller("zone")
+    node = sites.add_node("n1", zone)
+    root.ctl("create policy global/sip --version sip=2.0 --soak-time 1h --yes")
+    sites.wait_until(lambda: node.restarts and node.is_up)
+    node.host.stop()
+    disconnect(sites, zone)
+    root.ctl("rollout abort global/sip --reason slow")
+    sites.add_node("n2")
+    sites.wait(120)
+    for version in ("3.0", "3.0-mistake"):
+        root.ctl(f"set policy global/sip --version sip={version} --soak-time 10s --max-unavailable 5 --yes")
+        sites.wait_until(lambda: sites.get_state() == "TAIL", step_s=10)
+    sync_until_withdrawal(sites, zone, monkeypatch)
+    node.host.start()
+    sites.wait(30)
+    assert "DRAINING" not in zone.ctl("describe node n1").out, "a step has started"
+
+    sites.fleet.heal(zone)
+    sites.wait_until(lambda: node.version == "3.0-mistake")
+
+    assert "3.0" not in node.versions
+
+
+def test_a_step_in_progress_does_not_time_out_waiting_for_a_held_edit(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root, zone = sites.fleet.root, sites.fleet.add_controller("zone")
+    node = sites.add_node("n1", zone)
+    root.ctl("set authority zone --sync opportunistic")
+    sites.wait(5)
+    disconnect(sites, zone)
+    root.ctl("create policy global/routes --config sip:route=new --yes")
+    root.ctl("set policy global/routes --config sip:route=mistake --yes")
+    monkeypatch.setattr("tests.fleet.sites.RESTART_S", 45)
+    zone.ctl("create policy zone/sip --version sip=2.0 --soak-time 10s --yes")
+    sites.wait_until(lambda: node.restarts, step_s=1)
+
+    sync_until_withdrawal(sites, zone, monkeypatch)
+    assert not node.is_up
+    sites.wait(120)
+
+    assert zone.ctl("get rollout zone/sip -o json").json["rollout"]["state"] == "ROLLOUT_STATE_COMPLETED"
+    assert node.versions == ["2.0"]
+
+
 def test_a_hold_passes_down_the_tree_but_spares_the_commands_from_below_the_link(
     sites: Sites, sent: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

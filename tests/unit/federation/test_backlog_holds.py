@@ -58,7 +58,7 @@ def test_a_hold_covers_only_its_backlog_and_ends_with_its_last_event(
     connect_and_sync(child, root)
     backlog = write(root, 3)
     deliver(ends := open_session(child, root), 2)
-    later = write(root, 1)
+    later = [root.write_policy(ROOT, "1", subject="policies/other")]
 
     assert list_held(child, earlier + backlog + later) == [False, True, True, True, False]
     assert count_missing_events(child.state.backlog_holds, child.state.received) == 1
@@ -125,6 +125,29 @@ def test_a_child_inherits_only_the_held_events_of_its_parent(
     assert not zone.state.backlog_holds
 
 
+def test_a_child_inherits_the_hold_of_a_domain_that_the_backlog_declares(root: MemoryController) -> None:
+    region = MemoryController("region-a-control", "region-a", root.root_signer)
+    zone = MemoryController("zone-control", "zone", root.root_signer)
+    root.declare("region-a", ROOT, region, master=root.name)
+    root.declare("zone", "region-a", zone, master=root.name)
+    region.receive_from(root)
+    zone.receive_from(root)
+    zone_ends = connect_and_sync(zone, region)
+    write(root, 1)
+    root.declare("rack", "zone")
+    backlog = write(root, 2, "rack")
+
+    ends = open_session(region, root)
+    while "rack" not in region.state.authority.records:
+        deliver(ends, 1)
+        zone_ends[1].session.inherit_holds()
+    deliver(ends, 1)
+    zone_ends[1].wake()
+    exchange_frames(*zone_ends)
+
+    assert list_held(zone, backlog[:1], "rack") == [True]
+
+
 def test_an_older_bundle_does_not_end_a_hold(root: MemoryController, child: MemoryController) -> None:
     scope = connect_and_sync(child, root)[1].session.scope
     old_hold, *_ = list_bundle_holds(scope, {})
@@ -178,6 +201,15 @@ def test_adding_holds_releases_no_event_and_is_idempotent(new_holds: list[Backlo
         assert add_hold(holds, new_hold) == holds
     assert list_events(holds) >= list_events(tuple(new_holds))
     assert len(holds) <= 2 * backlog_holds.MAX_HOLDS_PER_LINK
+
+
+def test_a_joined_hold_is_as_new_as_its_newest_backlog() -> None:
+    """Otherwise, an earlier lift or bundle would release that backlog."""
+    holds: BacklogHolds = ()
+    for number in range(1, backlog_holds.MAX_HOLDS_PER_LINK + 2):
+        holds = add_hold(holds, BacklogHold("region-a", number, {get_stream(0): range(number, number + 1)}))
+    assert len(holds) == backlog_holds.MAX_HOLDS_PER_LINK
+    assert holds[-1].start_hlc == backlog_holds.MAX_HOLDS_PER_LINK + 1
 
 
 def test_the_holds_of_a_link_fit_in_a_commit() -> None:
