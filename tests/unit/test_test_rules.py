@@ -22,7 +22,7 @@ MAY_SLEEP = {
     "test_etcd_quota.py": "a lease outlives its time to live by the clock of etcd",
     "test_hostile_relays.py": "a relay holds a command back from a real agent",
     "test_store_copies.py": "copies catch a writing thread at different points",
-    "test_withdrawn_changes.py": "a slow import or sync, on the virtual clock",
+    "test_backlog_holds.py": "a slow import or sync, on the virtual clock",
 }
 
 IMPORT_OF_A_TEST = re.compile(r"^\s*(from tests\b.*\btest_|import tests\b.*\btest_)", re.MULTILINE)
