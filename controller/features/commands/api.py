@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import secrets
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing
 
 from google.protobuf.message import Message
@@ -17,6 +17,7 @@ from controller.features.commands.waits import DeliveryForecaster
 from controller.features.nodes.reads import take_node_snapshot
 from controller.fleet.assignment.backlog_holds import list_last_hold_hlcs
 from controller.fleet.assignment.restore_review import find_last_hold_hlc
+from controller.fleet.backlog_status import HeldWork
 from controller.fleet.commands.cancellations import read_cancellations
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.issuing import build_command_records, derive_command_id
@@ -51,6 +52,7 @@ from controller.rpc.scopes import DomainScope, domain_filter
 from controller.rpc.services import ServicePart
 from controller.rpc.watches import Watch, build_token_expired_error, to_watch_response
 from controller.rpc.writes import write
+from controller.scheduling.sliced_scan import iter_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import DomainOutOfScope, InvalidField, NotFound, WrongState
 from federation.events.aspects import COMMAND, COMMAND_CANCEL
@@ -92,8 +94,9 @@ class CommandService(ServicePart):
         nodes_by_domain = existing_targets or await self._resolve_targets(request.targets)
         held_changes: list[command_pb2.HeldChange] = []
         if request.action.apply_desired_state.lift_hold and not existing_targets:
+            backlog_changes = await self._describe_backlog_lifts(nodes_by_domain)
             snapshot = await self._take_snapshot(list(nodes_by_domain))
-            nodes_by_domain, held_changes = await find_held_targets(snapshot, self._state, nodes_by_domain)
+            nodes_by_domain, held_changes = find_held_targets(snapshot, nodes_by_domain, backlog_changes)
         now_ms = wall_clock_ms()
         forecaster = DeliveryForecaster(self._replica, now_ms)
         latest_delivery_ms = max(
@@ -191,6 +194,16 @@ class CommandService(ServicePart):
                 raise NotFound("no nodes match the filter")
             targets = command_pb2.Targets(nodes=node_ids)
         return resolve_targets(self._state, self._own_domain, targets)
+
+    async def _describe_backlog_lifts(self, nodes_by_domain: Mapping[str, Sequence[str]]) -> dict[str, str]:
+        """Returns, by node ID, what a lift would release from an incomplete backlog."""
+        descriptions = {}
+        for domain, nodes in nodes_by_domain.items() if self._state.backlog_holds else ():
+            held_work = HeldWork(self._state, domain)
+            async for node in iter_in_slices(nodes):
+                if description := held_work.describe_lift(node):
+                    descriptions[node] = description
+        return descriptions
 
     async def _take_snapshot(self, domains: list[str]) -> Snapshot:
         await self._replica.nodes.catch_up()

@@ -7,7 +7,6 @@ from collections.abc import Collection, Mapping, Sequence
 import numpy as np
 import numpy.typing as npt
 
-from controller.fleet.backlog_status import HeldWork
 from controller.fleet.commands.messages import CommandForNodes
 from controller.fleet.commands.targets import check_target_count
 from controller.fleet.connectivity.spectrum import Mode
@@ -26,9 +25,7 @@ from controller.fleet.state_view import StateView
 from controller.readmodel.filter import compile_filter
 from controller.readmodel.held_nodes import group_by_held_changes, select_held_rows
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
-from controller.scheduling.sliced_scan import iter_in_slices
 from federation.errors import NotFound
-from federation.state.state import FederationState
 from souverix.v1 import command_pb2, node_pb2
 
 
@@ -43,10 +40,12 @@ def find_matching_nodes(snapshot: Snapshot, domains: Collection[str], node_filte
     return [snapshot.columns.ids.get_id(row) for row in rows.tolist()]
 
 
-async def find_held_targets(
-    snapshot: Snapshot, state: FederationState, nodes_by_domain: Mapping[str, Sequence[str]]
+def find_held_targets(
+    snapshot: Snapshot, nodes_by_domain: Mapping[str, Sequence[str]], backlog_changes: Mapping[str, str]
 ) -> tuple[dict[str, tuple[str, ...]], list[command_pb2.HeldChange]]:
     """Returns the held nodes among a command's targets by domain, and what lifting their holds would change.
+
+    `backlog_changes` describes, by node ID, what a lift would release from an incomplete backlog.
 
     Raises `NotFound` if none of the nodes is held.
     """
@@ -57,11 +56,8 @@ async def find_held_targets(
         description: list(map(columns.ids.get_id, group))
         for description, group in group_by_held_changes(columns, rows).items()
     }
-    for domain, nodes in nodes_by_domain.items() if state.backlog_holds else ():
-        held_work = HeldWork(state, domain)
-        async for node in iter_in_slices(nodes):
-            if description := held_work.describe_lift(node):
-                groups.setdefault(description, []).append(node)
+    for node, description in backlog_changes.items():
+        groups.setdefault(description, []).append(node)
     changes = [
         command_pb2.HeldChange(description=description, nodes=sorted(set(nodes)))
         for description, nodes in sorted(groups.items(), key=lambda group: -len(group[1]))
