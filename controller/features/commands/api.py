@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import secrets
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing
 
 from google.protobuf.message import Message
@@ -15,7 +15,9 @@ from controller.features.commands.outputs import read_delivery
 from controller.features.commands.targets import find_held_targets, find_matching_nodes, forecast_targets
 from controller.features.commands.waits import DeliveryForecaster
 from controller.features.nodes.reads import take_node_snapshot
+from controller.fleet.assignment.backlog_holds import list_last_hold_hlcs
 from controller.fleet.assignment.restore_review import find_last_hold_hlc
+from controller.fleet.backlog_status import HeldWork
 from controller.fleet.commands.cancellations import read_cancellations
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.issuing import build_command_records, derive_command_id
@@ -35,7 +37,7 @@ from controller.fleet.commands.targets import resolve_targets
 from controller.fleet.resource import JOB_KIND
 from controller.fleet.state_view import StateView
 from controller.fleet.twin.fields import check_text, parse_resource_id
-from controller.fleet.twin.hops import estimate_air_gap_delay_ms, is_behind_air_gap
+from controller.fleet.twin.hops import estimate_unscheduled_delay_ms, is_behind_air_gap
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import check_etag, get_current_freshness
 from controller.replica.replica import Replica
@@ -50,6 +52,7 @@ from controller.rpc.scopes import DomainScope, domain_filter
 from controller.rpc.services import ServicePart
 from controller.rpc.watches import Watch, build_token_expired_error, to_watch_response
 from controller.rpc.writes import write
+from controller.scheduling.sliced_scan import iter_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import DomainOutOfScope, InvalidField, NotFound, WrongState
 from federation.events.aspects import COMMAND, COMMAND_CANCEL
@@ -91,17 +94,18 @@ class CommandService(ServicePart):
         nodes_by_domain = existing_targets or await self._resolve_targets(request.targets)
         held_changes: list[command_pb2.HeldChange] = []
         if request.action.apply_desired_state.lift_hold and not existing_targets:
+            backlog_changes = await self._describe_backlog_lifts(nodes_by_domain)
             snapshot = await self._take_snapshot(list(nodes_by_domain))
-            nodes_by_domain, held_changes = find_held_targets(snapshot, nodes_by_domain)
+            nodes_by_domain, held_changes = find_held_targets(snapshot, nodes_by_domain, backlog_changes)
         now_ms = wall_clock_ms()
         forecaster = DeliveryForecaster(self._replica, now_ms)
         latest_delivery_ms = max(
             forecaster.latest_delivery_ms(*domain_nodes, request.semantics) for domain_nodes in nodes_by_domain.items()
         )
-        # Only the domains behind an air gap get its long lifetime, so that no other node runs the command weeks late.
+        # An unscheduled link extends only the lifetime of the domains behind it, so that no other node acts weeks late.
         wait_ms = {
             domain: max(0, latest_delivery_ms - now_ms)
-            + estimate_air_gap_delay_ms(self._state.authority, self._own_domain, domain)
+            + estimate_unscheduled_delay_ms(self._state.authority, self._own_domain, domain)
             for domain in nodes_by_domain
         }
         records = build_command_records(
@@ -119,6 +123,7 @@ class CommandService(ServicePart):
         )
         for domain, record in records.items() if held_changes else ():
             record.last_hold_hlc = find_last_hold_hlc(self._state, domain, record.nodes)
+            record.last_backlog_hold_hlcs.update(list_last_hold_hlcs(self._state))
 
         def decide(context: WriteContext) -> None:
             existing_write = context.proposal.winner(Key(next(iter(records)), subject, COMMAND))
@@ -189,6 +194,16 @@ class CommandService(ServicePart):
                 raise NotFound("no nodes match the filter")
             targets = command_pb2.Targets(nodes=node_ids)
         return resolve_targets(self._state, self._own_domain, targets)
+
+    async def _describe_backlog_lifts(self, nodes_by_domain: Mapping[str, Sequence[str]]) -> dict[str, str]:
+        """Returns, by node ID, what a lift would release from an incomplete backlog."""
+        descriptions = {}
+        for domain, nodes in nodes_by_domain.items() if self._state.backlog_holds else ():
+            held_work = HeldWork(self._state, domain)
+            async for node in iter_in_slices(nodes):
+                if description := held_work.describe_lift(node):
+                    descriptions[node] = description
+        return descriptions
 
     async def _take_snapshot(self, domains: list[str]) -> Snapshot:
         await self._replica.nodes.catch_up()

@@ -41,18 +41,26 @@ def find_matching_nodes(snapshot: Snapshot, domains: Collection[str], node_filte
 
 
 def find_held_targets(
-    snapshot: Snapshot, nodes_by_domain: Mapping[str, Sequence[str]]
+    snapshot: Snapshot, nodes_by_domain: Mapping[str, Sequence[str]], backlog_changes: Mapping[str, str]
 ) -> tuple[dict[str, tuple[str, ...]], list[command_pb2.HeldChange]]:
     """Returns the held nodes among a command's targets by domain, and what lifting their holds would change.
+
+    `backlog_changes` describes, by node ID, what a lift would release from an incomplete backlog.
 
     Raises `NotFound` if none of the nodes is held.
     """
     columns = snapshot.columns
     found_rows = (columns.ids.find_row(node) for nodes in nodes_by_domain.values() for node in nodes)
     rows = select_held_rows(columns, np.array([row for row in found_rows if row is not None], np.int64))
-    changes = [
-        command_pb2.HeldChange(description=description, nodes=sorted(map(columns.ids.get_id, group)))
+    groups = {
+        description: list(map(columns.ids.get_id, group))
         for description, group in group_by_held_changes(columns, rows).items()
+    }
+    for node, description in backlog_changes.items():
+        groups.setdefault(description, []).append(node)
+    changes = [
+        command_pb2.HeldChange(description=description, nodes=sorted(set(nodes)))
+        for description, nodes in sorted(groups.items(), key=lambda group: -len(group[1]))
     ]
     if not changes:
         raise NotFound(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import BinaryIO
 
 import click
 from rich.filesize import decimal
@@ -76,7 +77,7 @@ class BundleImport:
                 try:
                     [response] = self._upload([path], check_only=False)
                 except ApiError as error:
-                    self._output.warn(self._bundle.skip_outdated(path, error))
+                    self._output.warn(self._bundle.skip_rejected(path, error))
                     results.pop(path, None)
                     continue
                 results[path] = response.result
@@ -103,14 +104,14 @@ class BundleImport:
         return {}, controller_pb2.ImportPreview()
 
     def _try_preview(self, paths: Sequence[Path]) -> list[controller_pb2.ImportBundleResponse]:
-        """Returns each file's result and then the preview, or nothing if one of the files was skipped as outdated."""
+        """Returns each file's result and then the preview, or nothing if one of the files was skipped."""
         responses = []
         try:
             for response in self._upload(paths, check_only=True):
                 responses.append(response)  # noqa: PERF402 their number identifies a rejected file
         except ApiError as error:
             path = paths[min(len(responses), len(paths) - 1)]
-            self._output.warn(self._bundle.skip_outdated(path, error))
+            self._output.warn(self._bundle.skip_rejected(path, error))
             return []
         return responses
 
@@ -125,14 +126,15 @@ class BundleImport:
                     size_bytes = path.stat().st_size
                     progress.update(task, description=f"sending {names[index]}", total=size_bytes)
                     with path.open("rb") as file:
+                        chunks = self._read_chunks(path, file)
                         yield controller_pb2.ImportBundleRequest(
-                            data=file.read(CHUNK_BYTES),
+                            data=next(chunks, b""),
                             size_bytes=size_bytes,
                             check_only=check_only,
                             pause_rollouts=self._pause_rollouts,
                             next_volume=index > 0,
                         )
-                        while data := file.read(CHUNK_BYTES):
+                        for data in chunks:
                             yield controller_pb2.ImportBundleRequest(data=data)
                             progress.update(task, completed=file.tell())
 
@@ -154,6 +156,14 @@ class BundleImport:
         raise ClientError(
             f"the controller did not report the result for {paths[-1]}", "it is safe to run the command again"
         )
+
+    def _read_chunks(self, path: Path, file: BinaryIO) -> Iterator[bytes]:
+        """Yields a file's data up to the first read error, so that the controller rejects only this file."""
+        try:
+            while data := file.read(CHUNK_BYTES):
+                yield data
+        except OSError as error:
+            self._output.warn(f"{path.name}: failed to read the file: {error.strerror}")
 
     def _print_preview(self, results: _Results, preview: controller_pb2.ImportPreview) -> None:
         print_line = self._output.wrapped_line
@@ -197,8 +207,10 @@ class BundleImport:
             self._output.warn(warning)
 
     def _check_complete(self, results: _Results) -> None:
-        """Names the missing volumes, and raises an error if a file is blocked or outdated."""
+        """Names the missing volumes, and raises an error if a blocked or rejected file has no replacement."""
         self._warn_about_missing_volumes(results)
+        for note in self._bundle.describe_replaced(results):
+            self._output.note(note)
         self._bundle.check_complete(results)
 
 

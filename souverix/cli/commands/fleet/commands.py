@@ -177,8 +177,8 @@ _issue_options = combined(
         "--ttl DURATION",
         "Time until the command expires, up to 30d. Default: 5m plus the expected delivery delay "
         "from periodic syncs and scheduled connections. Delays over 25h (1h with --at-most-once) are "
-        "not added to the default. Nodes behind an air gap get twice its sync frequency in addition, "
-        "or 14d if it has none.",
+        "not added to the default. Nodes behind an air gap or an opportunistic link get twice its sync frequency in "
+        "addition. Without a frequency, they get 14d or 30m.",
         type=parse_duration,
     ),
     option(
@@ -319,8 +319,9 @@ def refresh_inventory(session: Session, **option_values: Any) -> None:
 @group.command("apply-desired")
 @option(
     "--lift-hold",
-    "Select only the nodes that are held after a restore, and give them their assigned state, even if that undoes a "
-    "lost change. Shows what will change, and always asks for confirmation. Requires the domain-admin role.",
+    "Select only the nodes that are held after a restore or an incomplete sync, and give them their assigned state "
+    "and their held commands, even if these are outdated. Shows what will change, and always asks for confirmation. "
+    "Requires the domain-admin role.",
 )
 @_issue_options
 @yes_option
