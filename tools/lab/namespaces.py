@@ -29,7 +29,6 @@ T = TypeVar("T")
 #: From <sched.h>. Python 3.12 has `os.setns` and `os.unshare`.
 CLONE_NEWNET = 0x40000000
 
-_ROOT = Path(__file__).resolve().parents[2]
 _THREAD_NAMESPACE = "/proc/thread-self/ns/net"
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
@@ -53,9 +52,9 @@ def isolated(function: Callable[P, Any]) -> Callable[P, Any]:
             command = [
                 *("unshare", "--map-root-user", "--net"),
                 *(sys.executable, "-I", "-S", die_with_parent.__file__, str(os.getpid())),
-                *(sys.executable, "-m", __name__, file.name),
+                *(sys.executable, "-P", "-m", __name__, file.name),
             ]
-            if code := subprocess.run(command, cwd=_ROOT, check=False).returncode:
+            if code := subprocess.run(command, check=False).returncode:
                 raise ChildProcessError(f"{function.__name__} failed with exit code {code}; see its standard error")
             return pickle.loads(exchange.read_bytes())  # noqa: S301 our own child wrote it
 
