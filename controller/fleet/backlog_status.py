@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Final
 
-from controller.fleet.assignment.assigned import Assignments
-from controller.fleet.assignment.backlog_holds import find_holds, find_rollout_holds, holds_node
+from controller.fleet.assignment.assigned import AssignedNode, Assignments
+from controller.fleet.assignment.backlog_holds import find_holds, find_node_holds, find_rollout_holds, holds_node
 from controller.fleet.assignment.restore_holds import describe_spec_change
 from controller.fleet.commands.cancellations import read_cancellations
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import get_delivery
 from controller.fleet.rollouts.domain_rollouts import DomainRollout, domain_rollouts_in
 from controller.fleet.rollouts.jobs import read_job
-from controller.fleet.state_view import summarize_names
+from controller.fleet.state_view import exists, summarize_names
 from federation.events.aspects import COMMAND
 from federation.events.identifiers import Key, Lane
 from federation.state.backlog_holds import BacklogHold, count_missing_events
@@ -44,10 +44,25 @@ class HeldWork:
             rollout.name: holds for rollout in domain_rollouts_in(state, domain) if (holds := self._find_holds(rollout))
         }
 
-    def list_names(self) -> set[str]:
-        """Returns the resource names of the held commands, policies and jobs."""
-        commands = (name for names in self._commands.values() for name in names)
-        return {*commands, *self._rollouts, *(edit.policy for edit in self._assignments.get_held_edits())}
+    def iter_names(self) -> Iterator[str | None]:
+        """Yields the names of the commands, policies, jobs and nodes whose changes wait, and None after every node."""
+        state, domain = self._state, self._domain
+        yield from {name for names in self._commands.values() for name in names}
+        edits, rollouts = self._assignments.get_held_edits(), list(self._rollouts)
+        may_hold_settings = domain in _find_domains_with_held_state(state)
+        for subject in list(state.iter_subjects(domain, "nodes")):
+            if not (edits or rollouts or may_hold_settings):
+                return
+            if exists(state, domain, subject):
+                node = self._assignments.read_node(subject)
+                names = {edit.policy for edit in edits if node.list_held_components(edit)}
+                names.update(name for name in rollouts if self._holds_rollout(name, node))
+                edits = [edit for edit in edits if edit.policy not in names]
+                rollouts = [name for name in rollouts if name not in names]
+                yield from names
+                if holds_node(state, domain, subject, find_node_holds(state, domain, subject)):
+                    yield subject
+            yield None
 
     def describe_lift(self, node_id: str) -> str:
         """Describes what lifting the holds would change on a node, or returns an empty string if nothing is held."""
@@ -58,15 +73,16 @@ class HeldWork:
             for name in sorted(held_names & node.unapplied_components())
         ]
         released = self._commands.get(node_id, []) + [
-            f"the rollout of {name}"
-            for name, holds in self._rollouts.items()
-            if holds_node(self._state, self._domain, node.subject, holds)
-            and not (name in self._assignments.staged and node.holds_target(name))
+            f"the rollout of {name}" for name in self._rollouts if self._holds_rollout(name, node)
         ]
         if not released:
             return " and ".join(changes)
         summary = summarize_names(released, MAX_LISTED_NAMES)
         return f"{' and '.join(changes) or 'no component yet'}, and releases {summary}"
+
+    def _holds_rollout(self, name: str, node: AssignedNode) -> bool:
+        is_done = name in self._assignments.staged and node.holds_target(name)
+        return not is_done and holds_node(self._state, self._domain, node.subject, self._rollouts[name])
 
     def _iter_waiting_nodes(self, subject: str) -> Iterator[str]:
         state, domain = self._state, self._domain
@@ -87,24 +103,21 @@ class HeldWork:
         return find_rollout_holds(self._state, rollout, [job.rollout]) if job else set()
 
 
-def list_domains_to_check(state: FederationState) -> list[str]:
-    """Returns the domains in which this controller may be holding something."""
-    return sorted(state.authority.find_domains_represented_by(state.controller)) if state.backlog_holds else []
+def scan_held_work(state: FederationState) -> Iterator[str | None]:
+    """Yields `HeldWork.iter_names` for all domains that this controller serves. The caller may pause at every None."""
+    for domain in sorted(state.authority.find_domains_represented_by(state.controller)) if state.backlog_holds else ():
+        yield from HeldWork(state, domain).iter_names()
+        yield None
 
 
-def describe_holds(state: FederationState, names: set[str]) -> str:
-    """Describes what is held and what is missing, or returns an empty string if nothing is held.
-
-    `names` is the union of `HeldWork.list_names` for the result of `list_domains_to_check`.
-    """
-    commands = sorted(name for name in names if name.startswith("commands/"))
+def describe_holds(state: FederationState, names: Collection[str]) -> str:
+    """Describes the `names` from `scan_held_work` and the missing data. The result is empty if nothing is held."""
+    commands, nodes = (sorted(name for name in names if name.startswith(kind)) for kind in ("commands/", "nodes/"))
     held = []
     if commands:
         held.append(f"{format_count(len(commands), 'command')} ({summarize_names(commands, MAX_LISTED_NAMES)})")
-    if sources := sorted(names.difference(commands)):
-        held.append(f"the changes to {summarize_names(sources, MAX_LISTED_NAMES)}")
-    if domains := sorted(_find_domains_with_held_state(state).intersection(list_domains_to_check(state))):
-        held.append(f"any edits of single nodes in {summarize_names(domains, MAX_LISTED_NAMES)}")
+    if changed := sorted({*names} - {*commands, *nodes}) + nodes:
+        held.append(f"the changes to {summarize_names(changed, MAX_LISTED_NAMES)}")
     if not (held and state.backlog_holds):
         return ""
     event_count = count_missing_events(state.backlog_holds, state.received)

@@ -192,12 +192,13 @@ def test_a_quarantine_in_an_incomplete_backlog_applies_at_once(sites: Sites, mon
     root, zone = sites.fleet.root, sites.fleet.add_controller("zone")
     node = sites.add_node("n1", zone)
     disconnect(sites, zone)
+    root.ctl("label node n1 case=17")
     root.ctl("set lifecycle n1 quarantine --reason suspicious --exit-condition inspected")
     root.ctl("set desired-state n1 --version sip=mistake")
 
     sync_until_withdrawal(sites, zone, monkeypatch)
 
-    assert "incomplete sync" in zone.ctl("federation status").out
+    assert "holds the changes to nodes/n1" in zone.ctl("federation status").out
     restart(zone, node)
     sites.wait(2)
     assert list_reasons(zone) == ["NODE_ISOLATED"]
@@ -216,6 +217,7 @@ def test_a_withdrawn_revision_waits_only_on_its_nodes_until_the_hold_is_lifted(
     disconnect(sites, zone)
     options = "--max-unavailable 2" if is_staged else ""
     root.ctl(f"create policy zone/sip --node-tag voice --version sip=2.0 {options} --yes")
+    root.ctl("create policy zone/unused --node-tag none --version sip=3.0 --yes")
     root.ctl("set policy zone/sip --version sip=2.0-mistake --yes")
     sync_until_withdrawal(sites, zone, monkeypatch)
     zone.ctl("set desired-state n3 --version sip=1.5")
@@ -229,6 +231,7 @@ def test_a_withdrawn_revision_waits_only_on_its_nodes_until_the_hold_is_lifted(
     zone.ctl("command apply-desired n2 --lift-hold --yes")
     sites.wait(60)
     assert (held.versions, lifted.versions) == ([], ["2.0"])
+    assert "holds the changes to domains/zone/policies/sip, because" in zone.ctl("federation status").out
 
     sites.fleet.heal(zone)
     sites.wait_until(lambda: held.versions)
@@ -421,3 +424,4 @@ def test_an_interrupted_import_holds_commands_until_it_is_repeated_or_lifted(
     else:
         assert "releases commands/" in site.ctl("command apply-desired n1 --lift-hold --yes").err
         sites.wait_until(lambda: node.restarts, timeout_s=30)
+        assert "incomplete sync" not in site.ctl("federation status").out

@@ -11,7 +11,7 @@ from controller.auth.caller import Caller
 from controller.config.history import HistoryRetention
 from controller.eventlog.errors import LogError
 from controller.features.peers.site import describe_site
-from controller.fleet.backlog_status import HeldWork, describe_holds, list_domains_to_check
+from controller.fleet.backlog_status import describe_holds, scan_held_work
 from controller.fleet.state_view import optional_timestamp, set_duration, timestamp
 from controller.fleet.twin.connectivity import build_air_gap_message, build_replay_message
 from controller.replica.node_rules import get_current_freshness
@@ -133,10 +133,8 @@ class ControllerService(ServicePart):
             status.fencing_token = replica.journal().fencing_token
             if replica.lease_ttl_s is not None:
                 status.lease_ttl.FromSeconds(replica.lease_ttl_s)
-        held_names: set[str] = set()
-        async for domain in iter_in_slices(list_domains_to_check(replica.state)):
-            held_names |= HeldWork(replica.state, domain).list_names()
         if is_visible(self._own_domain):
+            held_names = {name async for name in iter_in_slices(scan_held_work(replica.state)) if name}
             status.backlog_hold = describe_holds(replica.state, held_names)
         storage = replica.log_storage
         unwritable_reason = storage.store.unwritable_reason if storage and storage.store else ""

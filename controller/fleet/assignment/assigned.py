@@ -389,13 +389,15 @@ class AssignedNode:
             return set()
         if holds_node(view, domain, subject, find_node_holds(view, domain, subject)):
             return set(self.effective.desired.components)
-        return {
-            name
-            for edit in self.assignments.get_held_edits()
-            if edit.pin in ("", self.pinned_revision(edit.policy)) and holds_node(view, domain, subject, edit.holds)
-            for name in edit.list_components(self.declaration)
-            if name in self.effective.desired.components
-        }
+        return {name for edit in self.assignments.get_held_edits() for name in self.list_held_components(edit)}
+
+    def list_held_components(self, edit: HeldEdit) -> set[str]:
+        """Returns the components that a held revision may have changed on the node, unless its hold is lifted."""
+        names = edit.list_components(self.declaration)
+        is_assigned = names and edit.pin in ("", self.pinned_revision(edit.policy))
+        if not (is_assigned and holds_node(self.state_view, self.domain, self.subject, edit.holds)):
+            return set()
+        return names.intersection(self.effective.desired.components)
 
     def is_step_held(self, step: Step) -> bool:
         """Returns whether an incomplete backlog holds a component of a step, whose components change together."""

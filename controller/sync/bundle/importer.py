@@ -239,7 +239,8 @@ class BundleImporter:
                 del result.payloads[:]
                 result.payloads.extend(await self._stat_payloads(manifest))
             await run_uninterrupted(self._acknowledge(manifest, reader.key_id, result))
-            if self._holds and self._state.backlog_holds and not result.missing_volumes:
+            is_up_to_date = self._ledger.is_newest(manifest) and not result.missing_volumes
+            if self._holds and self._state.backlog_holds and is_up_to_date:
                 await run_uninterrupted(self._end_holds())
             await self._verify_state(reader)
         if peer.is_parent:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import Cadence, ProbeContext, probe
 from controller.fleet.attention.rules import Severity
-from controller.fleet.backlog_status import HeldWork, describe_holds, list_domains_to_check
+from controller.fleet.backlog_status import describe_holds, scan_held_work
 from controller.fleet.revisions.sites import has_manual_link
 from souverix.v1 import attention_pb2
 
@@ -25,9 +25,11 @@ BACKLOG_HELD = AttentionKind(
 def probe_backlog_holds(context: ProbeContext) -> Iterator[Condition | None]:
     """Yields a condition while this controller holds anything for its own nodes."""
     state, names = context.replica.state, set[str]()
-    for domain in list_domains_to_check(state):
-        names |= HeldWork(state, domain).list_names()
-        yield None
+    for name in scan_held_work(state):
+        if name is None:
+            yield None
+        else:
+            names.add(name)
     if not (description := describe_holds(state, names)):
         return
     link = state.backlog_holds[0].link
