@@ -25,7 +25,8 @@ from souverix.v1 import command_pb2, node_pb2
 #: Maximum number of names in a description.
 MAX_LISTED_NAMES: Final = 3
 
-_UNSENT_STATES: Final = (command_pb2.DELIVERY_STATE_UNSPECIFIED, command_pb2.DELIVERY_STATE_PENDING)
+#: After a restore, even a delivery that was never sent counts as dispatched.
+_OPEN_STATES: Final = (command_pb2.DELIVERY_STATE_PENDING, command_pb2.DELIVERY_STATE_DISPATCHED)
 
 
 class HeldWork:
@@ -92,8 +93,8 @@ class HeldWork:
         record = COMMAND.require(state, domain, subject)
         for node in set(record.nodes) - cancellations.nodes:
             delivery = get_delivery(state, DeliveryTarget(domain, record.command_id, node))
-            is_unsent = delivery is None or delivery.state in _UNSENT_STATES
-            if is_unsent and holds_node(state, domain, f"nodes/{node}", holds):
+            is_open = delivery is None or delivery.state in _OPEN_STATES
+            if is_open and holds_node(state, domain, f"nodes/{node}", holds):
                 yield node
 
     def _find_holds(self, rollout: DomainRollout) -> set[BacklogHold]:
