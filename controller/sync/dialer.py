@@ -43,7 +43,7 @@ from souverix.dial import dialer as dial
 from souverix.dial.contacts import CUT_OFF, ContactDialer
 from souverix.dial.status import get_error_reason
 from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
-from souverix.tasks import spawn
+from souverix.tasks import first_done, spawn
 from souverix.transport.path import MAX_WINDOW_BYTES
 from souverix.trust.certificates import fingerprint
 from souverix.trust.errors import Reason
@@ -100,6 +100,7 @@ class ParentDialer:
         self._contact_dialer = ContactDialer(lambda: HEARTBEAT_MS / 1000, CHANNEL_OPTIONS)
         self._leader_since_s = time.monotonic()
         self._strategy = get_effective_sync_strategy(replica)
+        self._strategy_changed = asyncio.Event()
         self._notice: RetirementNotice | None = None
         self._rejection: UnknownToParent | None = None
         links.dial_now = self._dial_now.set
@@ -141,6 +142,7 @@ class ParentDialer:
             and (strategy := get_effective_sync_strategy(self._replica)) != self._strategy
         ):
             self._strategy = strategy
+            self._strategy_changed.set()
             if strategy.mode != authority_pb2.SYNC_MODE_MANUAL:
                 self._dial_now.set()
 
@@ -152,9 +154,12 @@ class ParentDialer:
     async def _maintain_link(self, journal: Journal) -> None:
         attempt = 0
         while True:
+            if self._strategy.mode != authority_pb2.SYNC_MODE_OPPORTUNISTIC:
+                await self._contact_dialer.close()  # Its leftover attempts would keep probing.
             if self._strategy.mode == authority_pb2.SYNC_MODE_MANUAL:
                 await self._dial_now.wait()
             self._dial_now.clear()
+            self._strategy_changed.clear()
             strategy = self._strategy
             result = await self._run_with_renewals(journal, strategy)
             if result.reason == sync_pb2.GOODBYE_REASON_RETIRED:
@@ -178,18 +183,26 @@ class ParentDialer:
             await self._sleep_until_next_attempt(delay_ms / 1000)
 
     async def _run_with_renewals(self, journal: Journal, strategy: EffectiveSyncStrategy) -> _SessionEnd:
-        """Runs a session until it closes, switching to a new session whenever the certificate is renewed."""
+        """Runs a session until it closes, switching to a new session whenever the certificate is renewed.
+
+        Dialling can take minutes. An attempt that is not live yet is therefore abandoned if the certificate or the sync
+        strategy changes.
+        """
         current_attempt = self._start_attempt(journal, strategy)
         try:
             while True:
-                renewal_task = asyncio.create_task(self._renewed.wait())
-                try:
-                    await asyncio.wait({current_attempt.task, renewal_task}, return_when=asyncio.FIRST_COMPLETED)
-                finally:
-                    renewal_task.cancel()
+                await first_done(current_attempt.wait(), self._renewed.wait(), self._strategy_changed.wait())
                 if current_attempt.task.done():
                     return current_attempt.task.result()
-                current_attempt = await self._switch_certificate(current_attempt, journal, strategy)
+                is_live = current_attempt.driver.live.is_set()
+                if self._strategy_changed.is_set():
+                    current_attempt.driver.close(_STRATEGY_CHANGED.reason, _STRATEGY_CHANGED.message)
+                    return await current_attempt.task if is_live else _STRATEGY_CHANGED
+                if is_live:
+                    current_attempt = await self._switch_certificate(current_attempt, journal, strategy)
+                else:
+                    await cancel_and_wait(current_attempt.task)
+                    current_attempt = self._start_attempt(journal, strategy)
         finally:
             await cancel_and_wait(current_attempt.task)
 
@@ -208,24 +221,22 @@ class ParentDialer:
         If the new session fails, the current one is kept and the switch is retried later.
         """
         new_attempt = self._start_attempt(journal, strategy)
-        established_task = asyncio.create_task(new_attempt.driver.live.wait())
         try:
             # No timeout is needed, because the new session closes itself if the parent does not respond.
-            await asyncio.wait(
-                {established_task, new_attempt.task, current_attempt.task}, return_when=asyncio.FIRST_COMPLETED
-            )
-        finally:
-            established_task.cancel()
-        if not new_attempt.driver.live.is_set():
+            await first_done(new_attempt.driver.live.wait(), new_attempt.wait(), current_attempt.wait())
+            if new_attempt.driver.live.is_set():
+                await self._links.wait_until_drained(current_attempt.driver)
+                _log.info("switched the parent link to the renewed certificate")
+                current_attempt.driver.close(sync_pb2.GOODBYE_REASON_REPLACED, "the certificate was renewed")
+                await cancel_and_wait(current_attempt.task)
+                return new_attempt
+        except BaseException:
             await cancel_and_wait(new_attempt.task)
-            await asyncio.wait({current_attempt.task}, timeout=CERTIFICATE_SWITCH_RETRY_S)
-            self._renewed.set()
-            return current_attempt
-        await self._links.wait_until_drained(current_attempt.driver)
-        _log.info("switched the parent link to the renewed certificate")
-        current_attempt.driver.close(sync_pb2.GOODBYE_REASON_REPLACED, "the certificate was renewed")
-        await cancel_and_wait(current_attempt.task)
-        return new_attempt
+            raise
+        await cancel_and_wait(new_attempt.task)
+        await asyncio.wait({current_attempt.task}, timeout=CERTIFICATE_SWITCH_RETRY_S)
+        self._renewed.set()
+        return current_attempt
 
     def _create_driver(self, journal: Journal, strategy: EffectiveSyncStrategy) -> SessionDriver:
         config = self._replica.config
@@ -266,7 +277,7 @@ class ParentDialer:
         def close_if_outdated(applied_commit: AppliedCommit) -> None:
             # The first session of a domain delivers the record that contains its sync strategy.
             if applied_commit.authority_changed and get_effective_sync_strategy(self._replica) != strategy:
-                driver.close(sync_pb2.GOODBYE_REASON_STRATEGY_CHANGED, "the sync strategy has changed")
+                driver.close(_STRATEGY_CHANGED.reason, _STRATEGY_CHANGED.message)
             # A bundle can deliver the revocation of the very host that this session is connected to.
             elif tls is not None and any(
                 key.domain in driver.session.scope.ancestors for key in applied_commit.select_keys(STREAM_REVOKED)
@@ -370,17 +381,24 @@ class _SessionAttempt:
     driver: SessionDriver
     task: asyncio.Task[_SessionEnd]
 
+    async def wait(self) -> None:
+        """Waits until the session has ended. Cancelling the wait does not affect the session."""
+        await asyncio.wait([self.task])
+
 
 @dataclass(frozen=True, slots=True)
 class _SessionEnd:
     reason: int
     message: str
-    retry_after_ms: int
-    duration_s: float
+    retry_after_ms: int = 0
+    duration_s: float = 0.0
     #: True if a standby answered, and this round has not tried every replica. The backoff applies only between rounds.
-    should_try_next_replica: bool
+    should_try_next_replica: bool = False
     #: True if an opportunistic link is dropping packets. A backoff could then miss the next contact.
-    is_between_contacts: bool
+    is_between_contacts: bool = False
+
+
+_STRATEGY_CHANGED = _SessionEnd(sync_pb2.GOODBYE_REASON_STRATEGY_CHANGED, "the sync strategy has changed")
 
 
 def _compute_retry_delay_ms(strategy: EffectiveSyncStrategy, attempt: int, retry_after_ms: int) -> int:

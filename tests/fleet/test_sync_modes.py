@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from datetime import timedelta
 from itertools import pairwise
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
+from controller.eventlog.sqlite_log import SqliteLeadershipLease, SqliteLog
+from controller.sync.links import Links
 from souverix.dial.contacts import CUT_OFF
 from souverix.v1 import controller_pb2, job_pb2
 from souverix.v1.connectivity_pb2 import SyncBacklog
@@ -16,6 +20,7 @@ from souverix.v1.controller_pb2 import PEER_STATE_DISCONNECTED, PEER_STATE_LIVE,
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.replication import count_unacknowledged, create_policy, only_peer, policy_versions
 from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
+from tests.support.fakes.memory_socket import MemorySocket
 
 
 def add_zone(fleet: Fleet, *sync_options: str) -> Controller:
@@ -147,6 +152,57 @@ def test_an_opportunistic_zone_reports_a_gap_and_backs_off_from_a_parent_that_re
     assert "Connection refused" in only_peer(zone).last_error
     assert len(set(delays_ms)) >= 3
     assert all(7_500 <= delay_ms <= 15_000 for delay_ms in delays_ms)
+
+
+def test_a_zone_that_becomes_manual_in_a_gap_does_not_use_the_next_contact(fleet: Fleet) -> None:
+    zone = add_zone(fleet, "--sync=opportunistic")
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    with zone.gap():
+        fleet.advance(seconds=30)
+        fleet.root.ctl("set authority zone --sync=manual")
+        fleet.root.send_bundle(zone)
+        fleet.advance(seconds=5)
+
+    create_policy(zone, "zone/private")
+    fleet.advance(seconds=RECONNECT_TIME_S)
+
+    assert policy_versions(fleet.root, "zone") == {}
+    assert only_peer(zone).state == PEER_STATE_DISCONNECTED
+
+
+def add_zone_that_renews_often(fleet: Fleet) -> Controller:
+    """Adds an opportunistic zone whose certificate lasts a minute."""
+    return fleet.add_controller(
+        "zone", settings={"ca": {"controller_lifetime_h": 1 / 60}, "sync": {"mode": "opportunistic"}}
+    )
+
+
+def test_renewals_in_a_gap_do_not_double_the_probes(fleet: Fleet) -> None:
+    zone = add_zone_that_renews_often(fleet)
+    with zone.gap():
+        fleet.advance(seconds=30)
+        with patch.object(MemorySocket, "connect", wraps=MemorySocket.connect) as connect:
+            fleet.advance(seconds=120)
+    assert 60 <= connect.call_count <= 65
+
+
+def test_a_former_leader_abandons_the_switch_to_a_renewed_certificate(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lease_lost = asyncio.Event()
+    monkeypatch.setattr(SqliteLeadershipLease, "lost", lambda _: lease_lost.wait())  # The root is already waiting.
+    add_zone_that_renews_often(fleet)
+
+    async def lose_leadership(*_: object) -> None:
+        lease_lost.set()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(Links, "wait_until_drained", lose_leadership)
+    monkeypatch.setattr(SqliteLog, "campaign", lambda *_: asyncio.Event().wait())
+    fleet.advance(seconds=60)
+
+    assert lease_lost.is_set()
+    assert only_peer(fleet.root).state != PEER_STATE_LIVE
 
 
 @pytest.mark.parametrize("gap_s", [11, 61.5, 200])
