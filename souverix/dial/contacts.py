@@ -108,10 +108,14 @@ class ContactDialer(Dialer):
                 self._overtaken_attempts[route] = RunningAttempt(replacement, time.monotonic(), tls)
                 if previous is not None:
                     await previous.attempt.close()
-                await replacement.wait()
-                if attempt.is_cut_off:
-                    return
-                await self.close()
+                try:
+                    await replacement.wait()
+                    if attempt.is_cut_off:
+                        return
+                finally:
+                    # Unless the connection was cut off, its owner may close it without dialling again.
+                    if not attempt.is_cut_off:
+                        await self.close()
 
     def _extend(self, deadline_s: float, attempts: Iterable[ConnectionAttempt]) -> float:
         return max([deadline_s, *(attempt.started_s + CONNECT_TIMEOUT_S for attempt in attempts)])

@@ -28,6 +28,9 @@ BUFFER_BYTES = 64 * 1024
 #: Maximum size of a proxy's response to CONNECT.
 MAX_PROXY_RESPONSE_BYTES = 16 * 1024
 
+#: Seconds between the connections to a proxy's IP addresses. This is the minimum of RFC 8305, section 5.
+PROXY_STAGGER_S = 0.1
+
 _STATUS_LINE = re.compile(rb"HTTP/1\.[01] (\d{3})")
 
 #: The start of Linux's `struct tcp_info`, of which `tcpi_retransmits` and `tcpi_rtt` are read.
@@ -136,10 +139,11 @@ async def _connect(route: Route) -> tuple[socket.socket, float]:
     start_s = time.monotonic()
     try:
         await _request_tunnel(remote, route.proxy, route.target)
+        # A probe of a proxy beyond the link crosses it twice.
+        return remote, _read_tcp_info(remote).round_trip_us / 1e6 + time.monotonic() - start_s
     except BaseException:
         remote.close()
         raise
-    return remote, time.monotonic() - start_s
 
 
 async def _connect_tcp(target: str) -> socket.socket:
@@ -163,12 +167,30 @@ async def _connect_tcp(target: str) -> socket.socket:
 
 
 async def _connect_to_proxy(proxy: Proxy) -> socket.socket:
-    """Connects to the first of a proxy's IP addresses that accepts. Raises `OSError`."""
-    *targets, last_target = await asyncio.wrap_future(resolve(proxy.address))
-    for target in targets:
-        with contextlib.suppress(OSError):
-            return await _connect_tcp(target)
-    return await _connect_tcp(last_target)
+    """Races connections to a proxy's IP addresses, any of which may drop packets. Raises `OSError`."""
+
+    async def connect_in_turn(index: int, target: str) -> socket.socket:
+        await asyncio.sleep(index * PROXY_STAGGER_S)
+        return await _connect_tcp(target)
+
+    targets = await asyncio.wrap_future(resolve(proxy.address))
+    tasks = [asyncio.create_task(connect_in_turn(index, target)) for index, target in enumerate(targets)]
+    winner: socket.socket | None = None
+    errors: list[OSError] = []
+    try:
+        for next_result in asyncio.as_completed(tasks):
+            try:
+                winner = await next_result
+            except OSError as error:
+                errors.append(error)
+            else:
+                return winner
+        # A refusal proves that the link is up, even if another address is unreachable.
+        raise next((error for error in errors if isinstance(error, ConnectionError)), errors[0])
+    finally:
+        for task in tasks:
+            if not task.cancel() and task.exception() is None and task.result() is not winner:
+                task.result().close()
 
 
 async def _request_tunnel(remote: socket.socket, proxy: Proxy, target: str) -> None:

@@ -20,7 +20,7 @@ from souverix.dial.attempts import open_socket
 from souverix.dial.contacts import ContactDialer
 from souverix.dial.dialer import Dialer, Unreachable, run_blocking
 from souverix.dial.forwarding import ForwardedSocket
-from souverix.dial.proxies import Proxy
+from souverix.dial.proxies import Proxy, split_host_port
 from souverix.dial.routes import Route
 from souverix.trust.certificates import to_der
 from souverix.trust.channels import ClientTls, ListenerTls
@@ -173,6 +173,16 @@ async def test_hostname_resolvable_only_by_the_proxy_is_reachable(hub: Hub, new_
         route = await target_of(dialer, hub, hub.at("hub.example"))
         assert await dialer.fetch_certificate([route.address], None) == (route, hub.certificate)
         assert proxy.asked == [route.address] * 2
+
+
+async def test_a_probe_reaches_a_proxy_whose_first_address_drops_packets(hub: Hub) -> None:
+    hub.names["proxy.example"] = ["127.0.0.9", "127.0.0.1"]
+    with HttpProxy({"hub.example": "127.0.0.2"}) as proxy:
+        _, port = split_host_port(proxy.endpoint)
+        # The kernel drops SYNs while a listener's queue is full.
+        with socket.create_server(("127.0.0.9", port), backlog=0), socket.create_connection(("127.0.0.9", port)):
+            dialer = ContactDialer(lambda: 5.0, environment={"https_proxy": f"proxy.example:{port}"})
+            assert (await target_of(dialer, hub, hub.at("hub.example"))).proxy is not None
 
 
 async def test_working_direct_route_is_retained_and_plaintext_is_never_proxied(hub: Hub, new_dialer: NewDialer) -> None:

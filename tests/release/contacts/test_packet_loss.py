@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 import tempfile
 import time
 from collections.abc import AsyncIterator
@@ -20,6 +21,9 @@ import pytest
 
 from souverix.dial.contacts import PROBE_INTERVAL_S, ContactDialer
 from souverix.dial.dialer import Connection
+from souverix.dial.forwarding import ForwardedSocket
+from souverix.dial.proxies import Proxy
+from souverix.dial.routes import Route
 from souverix.trust.channels import ClientTls, ListenerTls
 from souverix.trust.files import ReloadedCredentials
 from souverix.trust.identity import Kind
@@ -141,6 +145,25 @@ async def test_a_gap_is_probed_without_piling_up_sockets(linear_syn_timeouts: in
 async def test_a_slow_handshake_is_not_restarted(round_trip_s: float) -> None:
     async with open_site(SATELLITE._replace(round_trip_s=round_trip_s)) as site, await site.dial() as connection:
         assert (await get_client_address(connection)).endswith(b":%d" % site.link.syns[0].source_port)
+
+
+@isolated
+async def test_the_round_trip_of_a_proxy_beyond_the_link_covers_a_whole_probe() -> None:
+    """Otherwise, every probe of a busy server would look like the end of a gap, and restart the handshake."""
+
+    async def accept_tunnel(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
+        writer.close()
+
+    with NetworkNamespace() as shore, PacketLink(shore, SATELLITE) as link:
+        with shore.entered():
+            listener = socket.create_server((link.remote_host, PORT))
+        async with await asyncio.start_server(accept_tunnel, sock=listener):
+            route = Route("hub.example:7400", "hub.example:7400", Proxy(f"{link.remote_host}:{PORT}"))
+            forwarded = await ForwardedSocket.connect(route)
+            forwarded.close()
+    assert forwarded.round_trip_s >= 2 * SATELLITE.round_trip_s
 
 
 @isolated

@@ -246,6 +246,18 @@ async def test_a_connection_that_recovers_is_kept(link: Link, dialer: ContactDia
         assert (connection.is_cut_off, connection.channel.is_closed, link.open_count) == (False, False, 1)
 
 
+async def test_closing_a_connection_that_has_recovered_stops_its_replacement(link: Link, dialer: ContactDialer) -> None:
+    """An agent with a connection schedule may not dial again for days."""
+    async with await dial(dialer) as connection:
+        await link.gap(12)
+        await asyncio.sleep(3)
+        assert len(link.handshakes_s) == 2
+        connection.channel.receive()
+    syn_count = len(link.syns_s)
+    await asyncio.sleep(60)
+    assert (link.open_count, len(link.syns_s)) == (0, syn_count)
+
+
 async def test_a_silent_connection_is_closed_if_its_server_refuses(link: Link, dialer: ContactDialer) -> None:
     async with await dial(dialer) as connection:
         link.error = ConnectionRefusedError()
