@@ -83,8 +83,11 @@ class ContactDialer(Dialer):
         self._known_targets = {name: known for name, known in self._known_targets.items() if name in self._lookups}
         attempts: dict[Route, ContactAttempt] = {}
 
+        def has_any_failed() -> bool:
+            return any(attempt.outcome() is False for attempt in attempts.values())
+
         def start(route: Route) -> ContactAttempt:
-            attempts[route] = ContactAttempt(route, tls, self._options)
+            attempts[route] = ContactAttempt(route, tls, self._options, is_link_up=has_any_failed)
             return attempts[route]
 
         try:
@@ -133,14 +136,25 @@ class ContactAttempt:
     """Connects a gRPC channel over a route in the next contact. It starts with `socket` if that is set.
 
     A handshake that a gap has cut off is no failure: the attempt starts another one in the next contact.
+
+    Neither is an unreachable network, unless `is_link_up` returns that a server has answered on another route. For
+    example, a host without IPv6 never reaches the IPv6 address of a dual-stack server.
     """
 
-    def __init__(self, route: Route, tls: Tls | None, options: Options, socket: ForwardedSocket | None = None) -> None:
+    def __init__(
+        self,
+        route: Route,
+        tls: Tls | None,
+        options: Options,
+        socket: ForwardedSocket | None = None,
+        is_link_up: Callable[[], bool] = lambda: False,
+    ) -> None:
         #: When the latest handshake started, in monotonic seconds.
         self.started_s = -math.inf
         #: Why the network was last unreachable, or empty if it has only dropped packets.
         self.network_error = ""
         self._route = route
+        self._is_link_up = is_link_up
         self._open_channel = partial(ChannelAttempt, route, tls, options, False)
         self._socket = socket
         self._handshake: ChannelAttempt | None = None
@@ -261,6 +275,8 @@ class ContactAttempt:
 
     def _record_network_error(self, error: OSError) -> None:
         self.network_error = describe_connect_error(error)
+        if self._socket is None and self._is_link_up():
+            self._fail(error)
 
     def _fail(self, error: Exception) -> None:
         self._failure = self._failure or describe_connect_error(error)

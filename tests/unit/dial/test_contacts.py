@@ -19,6 +19,7 @@ from souverix.dial.dialer import Connection, Unreachable
 from souverix.dial.routes import Route
 
 PARENT, STANDBY = "192.0.2.1:7400", "192.0.2.2:7400"
+PARENT_IPV6 = "[2001:db8::1]:7400"
 HEARTBEAT_S = 5.0
 
 #: The round trips from a TCP connection to a ready channel.
@@ -35,6 +36,8 @@ class Link:
         self.dead_targets: set[str] = set()
         #: What a connect raises.
         self.error: OSError | None = None
+        #: The same for single servers.
+        self.errors: dict[str, OSError] = {}
         #: How long the server takes to start a handshake.
         self.busy_s = 0.0
         #: When each connect and each handshake started, in seconds since the start of the test.
@@ -68,8 +71,8 @@ class Link:
         self.connecting_count += 1
         self.max_connecting_count = max(self.max_connecting_count, self.connecting_count)
         try:
-            if self.error is not None:
-                raise self.error
+            if (error := self.errors.get(route.target, self.error)) is not None:
+                raise error
             await (asyncio.Event().wait() if route.target in self.dead_targets else self.round_trip())
         finally:
             self.connecting_count -= 1
@@ -206,6 +209,22 @@ async def test_a_refusal_fails_at_once_but_a_missing_route_is_a_gap(link: Link, 
         await dial(dialer)
     assert error.value.timed_out
     assert link.syns_s[1:31] == list(range(0, 60, 2))
+
+
+@pytest.mark.parametrize("addresses", [(PARENT, PARENT_IPV6), (PARENT_IPV6, PARENT)])
+async def test_an_address_without_a_route_does_not_hide_a_refusal(
+    link: Link, dialer: ContactDialer, addresses: tuple[str, str]
+) -> None:
+    """A host without IPv6 must still back off from a dual-stack parent."""
+    link.errors = {
+        PARENT: OSError(errno.ECONNREFUSED, "Connection refused"),
+        PARENT_IPV6: OSError(errno.ENETUNREACH, "Network is unreachable"),
+    }
+    with pytest.raises(Unreachable) as error:
+        await dial(dialer, *addresses)
+    assert error.value.causes == {PARENT: "Connection refused", PARENT_IPV6: "Network is unreachable"}
+    assert not error.value.timed_out
+    assert link.now_s <= 4
 
 
 async def test_a_connection_with_heartbeats_is_not_probed(link: Link, dialer: ContactDialer) -> None:
