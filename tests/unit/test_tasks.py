@@ -44,6 +44,7 @@ REVIEWED = {
     "souverix/client/client.py": (1, "the renewal thread logs any failure and retries"),
     "souverix/console/live.py": (1, AWAITED),
     "souverix/dial/attempts.py": (1, AWAITED),
+    "souverix/dial/forwarding.py": (1, AWAITED),
     "souverix/fleetsim/fleet.py": (1, AWAITED),
     "souverix/formats/backup/encryption.py": (1, AWAITED),
     "souverix/node/link/connection.py": (2, AWAITED),
