@@ -65,6 +65,7 @@ NEXT_STEPS = {
     "vulnerability": NextStepLink("View vulnerabilities", "vulnerabilities"),
     "revoked caller": NextStepLink("View revocations", "revocations"),
     "nodes held": NextStepLink("View nodes", "nodes"),
+    "backlog held": NextStepLink("View nodes", "nodes"),
     "log rolled back": NextStepLink("View conflicts", "conflicts"),
     "feed stale": NextStepLink("View feeds", "vulnerabilities"),
     "stray agent": NextStepLink("View nodes", "nodes"),
