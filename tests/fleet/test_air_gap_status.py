@@ -11,6 +11,8 @@ from unittest import mock
 import pytest
 
 from controller.replica.replica import Replica
+from federation.events.identifiers import Lane
+from federation.sync.outbox import Outbox
 from souverix.v1 import advice_pb2, job_pb2, outage_pb2, rollout_pb2
 from tests.fleet.console import console_page
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
@@ -428,3 +430,43 @@ def test_a_connection_at_a_restored_site_is_not_dated_before_the_restore(fleet: 
     assert node.as_of_time.seconds < restored_s <= node.connectivity.unreachable_since_time.seconds
     assert restored_s <= node.last_known_time.seconds
     assert re.search(r"was LIVE \S+[sm] ago", root.ctl("get nodes").out)
+
+
+def test_the_session_that_makes_a_link_manual_does_not_confirm_the_parents_nodes(fleet: Fleet) -> None:
+    root, pump, zone = fleet.root, fleet.add_node("pump-1"), fleet.add_controller("zone")
+    fleet.partition(zone)
+    fleet.advance(seconds=60)
+    backlog_s = time.time()
+    fleet.record_reports(pump, count=1)
+    root.ctl("set authority zone --sync manual")
+
+    # The new mode overtakes the backlog, and closes the session.
+    get_send_limit = Outbox._send_limit  # noqa: SLF001 holds back all lanes but one
+    with mock.patch.object(
+        Outbox, "_send_limit", lambda self, stream: get_send_limit(self, stream) if stream.lane is Lane.CONTROL else 0
+    ):
+        fleet.heal(zone)
+        fleet.advance(seconds=RECONNECT_TIME_S)
+
+    node = zone.node("pump-1")
+    assert "Air-gapped" in zone.ctl("describe domain zone").out
+    assert node.actual_state.runtime.battery_pct != pump.hardware.battery_pct
+    assert 0 < node.last_known_time.seconds < backlog_s
+
+
+def test_a_bundle_from_the_parent_dates_all_ancestors(fleet: Fleet) -> None:
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    fleet.add_node("n1", root)
+    fleet.add_node("n2", region)
+    island = add_site(fleet, region)
+    fleet.advance(seconds=60)
+    write_s = int(time.time())
+    root.ctl("create role-binding global --role viewer --member user:vera")
+    region.ctl("create role-binding region --role viewer --member user:vera")
+    fleet.advance(seconds=3)
+
+    region.send_bundle(island)
+
+    island.admin = root.admin  # The local administrator cannot read upstream nodes.
+    assert island.node("n1").as_of_time.seconds >= write_s
+    assert island.node("n2").as_of_time.seconds >= write_s

@@ -439,7 +439,7 @@ class Freshness:
             if since_ms and not remaining_hops:
                 return since_ms
             return max(since_ms, self._get_last_report_ms(controller))
-        return max(since_ms, self._get_last_write_ms(controller))
+        return max(since_ms, self._get_last_write_ms(controller), self._get_bundled_write_ms(hop, controller))
 
     def _get_observed_down_since_ms(self, live_view: LiveView, hop: Hop, report_delay_s: float) -> int | None:
         """Returns when one of this replica's own links was last in sync, or None if it is in sync now."""
@@ -696,11 +696,21 @@ class Freshness:
         if any(is_manual(state.authority, hop) for hop in self._hops_to(domain)):
             restores = self._list_unfinished_restores(controller)
             write_ms = find_last_write_ms(state, controller, self.now_ms, before_restores=restores)
-            if state.authority.is_within(domain, self.own_domain):
-                write_ms = cap_at_backlog(state, controller, self.now_ms, write_ms)
-            return cap_at_report_stall(state, domain, write_ms)
+            return cap_at_report_stall(state, domain, cap_at_backlog(state, controller, self.now_ms, write_ms))
         write_ms = find_last_write_ms(state, controller, self.now_ms, ORDERED_LANES)
         return write_ms or find_last_write_ms(state, controller, self.now_ms)
+
+    def _get_bundled_write_ms(self, hop: Hop, controller: str) -> int:
+        """Returns the time up to which the parent's last bundle has delivered an upstream controller's events, or 0.
+
+        A parent's audit events are not sent downstream, so its bundle can end with control events, which
+        `cap_at_backlog` ignores. The result is 0 unless `hop` is the link to the parent.
+        """
+        if hop.domain != self.own_domain or not (bundle_ms := self.get_last_bundle_ms(hop.far)):
+            return 0
+        state = self._state
+        write_ms = min(find_last_write_ms(state, controller, self.now_ms), bundle_ms)
+        return cap_at_report_stall(state, state.authority.find_domain_served_by(controller) or "", write_ms)
 
     def _list_unfinished_restores(self, controller: str) -> Sequence[records_pb2.LogRolledBack]:
         """Returns the restores from which a downstream controller has not recovered. Empty for other controllers."""

@@ -78,8 +78,9 @@ def _exclude_restored(last_write_ms: dict[StreamId, int], restores: Sequence[Log
 def cap_at_backlog(state: FederationState, controller: str, now_ms: int, write_ms: int) -> int:
     """Caps the time of an air-gapped controller's newest event at that of its newest event in `ORDERED_LANES`.
 
-    A bundle has all lanes, and ends with the audit event of its export. However, control events can have overtaken a
-    backlog in a session, for example before the link became manual, or on the way from the bundle's importer.
+    A bundle has all lanes, and a child's bundle ends with the audit event of its export. However, control events can
+    have overtaken a backlog in a session, in either direction: for example, in the session that made the link manual,
+    or on the way from the bundle's importer.
     """
     ordered_ms = max(find_last_write_ms(state, controller, now_ms, lanes) for lanes in (ORDERED_LANES, {Lane.AUDIT}))
     return min(write_ms, ordered_ms or write_ms)
