@@ -45,7 +45,7 @@ def test_invariants_hold_for_combined_faults_at_three_levels(kinds: str, monkeyp
         simulate_fleet(seed, parents=(0, 0, 1), kinds={"partition", "crash", "transfer", *kinds.split()})
 
 
-@pytest.mark.parametrize(("scenario", "first_seed"), [("faults", 0), ("disasters", 0), ("theft", 20)])
+@pytest.mark.parametrize(("scenario", "first_seed"), [("faults", 0), ("disasters", 0), ("theft", 17)])
 def test_domains_are_declared_first_around_partitions_and_restores(
     scenario: str, first_seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -191,8 +191,10 @@ class _Scenario:
 
     def _is_unknown(self, zone: Controller) -> bool:
         """Returns whether a zone should be a member, but the victim has no record of its join."""
-        tree = leader_of(self._fleet.victim).state.authority
-        return zone not in self._fleet.stolen and not tree.has_controller(zone.domain)
+        tree, declared = leader_of(self._fleet.victim).state.authority, self._fleet.declared
+        # The error of a rejected join has asked for this retirement, which leaves the domain without a controller.
+        is_retired = declared is not None and zone in declared.rejected and zone.domain in tree.retired
+        return not (zone in self._fleet.stolen or is_retired or tree.has_controller(zone.domain))
 
     def _work(self, *steps: Callable[[], None]) -> None:
         """Runs one period in which `steps` happen among client writes and faults."""
