@@ -102,20 +102,24 @@ async def test_every_resolved_address_is_tried_and_dns_is_queried_again(hub: Hub
 
 
 async def test_leader_hint_is_followed_with_server_name_verification(
-    hub: Hub, new_dialer: NewDialer, certificate_tree: CertificateTree
+    hub: Hub, new_dialer: NewDialer, certificate_tree: CertificateTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # On a busy host, the standby would otherwise be dialled again before the stranger's handshake has failed.
+    monkeypatch.setattr("souverix.dial.routes.RouteHistory.stagger_s", 60.0)
     stranger = grpc.aio.server()
     credentials = ReloadedCredentials(certificate_tree.controller("region-a"))
     port = stranger.add_secure_port("127.0.0.1:0", ListenerTls(credentials).credentials())
     await stranger.start()
-    async with new_dialer(environment={}) as dialer:
-        standby = await target_of(dialer, hub, hub.at("127.0.0.2"))
-        assert dialer.record_rejection(standby, f"127.0.0.1:{port}")
-        with pytest.raises(Unreachable, match=f"127.0.0.1:{port}"):
-            await dialer.open([standby.address], hub.tls)
-        assert dialer.record_rejection(await target_of(dialer, hub, standby.address), hub.at("127.0.0.3"))
-        assert (await target_of(dialer, hub, standby.address)).target == hub.at("127.0.0.3")
-    await stranger.stop(0)
+    try:
+        async with new_dialer(environment={}) as dialer:
+            standby = await target_of(dialer, hub, hub.at("127.0.0.2"))
+            assert dialer.record_rejection(standby, f"127.0.0.1:{port}")
+            with pytest.raises(Unreachable, match=f"127.0.0.1:{port}"):
+                await dialer.open([standby.address], hub.tls)
+            assert dialer.record_rejection(await target_of(dialer, hub, standby.address), hub.at("127.0.0.3"))
+            assert (await target_of(dialer, hub, standby.address)).target == hub.at("127.0.0.3")
+    finally:
+        await stranger.stop(0)
 
 
 async def test_hint_cannot_add_an_address_when_several_are_configured(hub: Hub, new_dialer: NewDialer) -> None:
