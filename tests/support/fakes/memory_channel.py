@@ -63,7 +63,7 @@ class Machine:
 
     @contextlib.contextmanager
     def gap(self) -> Iterator[None]:
-        """Silences the open calls for good, and lets no `MemorySocket` of this machine connect during the block."""
+        """Silences the open calls permanently. During the block, no `MemorySocket` of this host can connect."""
         self.drop_responses()
         self.gap_starts_s.append(time.monotonic())
         self.is_in_gap = True

@@ -27,7 +27,7 @@ HANDSHAKE_ROUND_TRIPS = 3
 
 
 class Link:
-    """A link whose TCP never retransmits: whatever a gap has dropped is lost for good."""
+    """A link whose TCP never retransmits: whatever a gap has dropped is lost permanently."""
 
     def __init__(self) -> None:
         self.round_trip_s = 0.6
