@@ -1,6 +1,6 @@
 """The journal: the leader's single log writer, which batches requests using group commit.
 
-While an append is in flight, new requests queue up for the next commit. There is no batching timer. A request is a
+While an append is in flight, new requests queue up for the next commit. A lone writer is never delayed. A request is a
 function that reads state and drafts events through a `Proposal`. It runs between appends, so it sees all committed
 events and the earlier drafts in its batch.
 
@@ -23,6 +23,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 from controller.errors.exceptions import JournalClosed, JournalError, JournalOverloaded, WriteOutcomeUnknown
 from controller.eventlog.errors import CommitTooLarge, Fenced, HeadMoved, LogError, LogRequestRejected, LogUnavailable
 from controller.eventlog.port import MAX_COMMIT_BYTES, Head, Leadership, Log
+from controller.replica.concurrent_clients import ConcurrentClients
 from controller.replica.epoch_nonce import EpochNonce
 from controller.scheduling.tasks import cancel_and_wait
 from controller.telemetry.commits import CommitTelemetry
@@ -146,6 +147,7 @@ class Journal:
         self._wake_event = asyncio.Event()
         self._in_flight: list[_Result] = []
         self._last_batch_size = 0
+        self._clients = ConcurrentClients(self._queue.__len__)
         self._close_error: JournalError | None = None
         #: Resolves with the reason when the journal closes. If it holds an exception instead, the in-memory state can
         #: no longer be trusted.
@@ -162,11 +164,14 @@ class Journal:
         """The number of requests queued for the next commit."""
         return len(self._queue)
 
-    async def submit(self, decide: Callable[[Proposal], T], traceparent: str = "") -> CommitResult[T]:
+    async def submit(
+        self, decide: Callable[[Proposal], T], traceparent: str = "", *, is_from_client: bool = False
+    ) -> CommitResult[T]:
         """Calls `decide` to add events to the next commit, and returns once that commit is durable and applied.
 
         If `decide` raises an exception, its events are discarded and the exception propagates to the caller. If the
         events do not fit, `decide` is called again for the next commit. `traceparent` is the caller's trace context.
+        `is_from_client` marks an API write, whose sender may send another one once it has the response.
 
         Raises `JournalClosed`, `JournalOverloaded`, `WriteOutcomeUnknown`, `LogUnavailable`, `CommitTooLarge`.
         """
@@ -176,6 +181,8 @@ class Journal:
             raise JournalOverloaded(f"too many queued writes (limit {MAX_QUEUED_REQUESTS}); retry later")
         result_future: asyncio.Future[CommitResult[T]] = self._loop.create_future()
         self._queue.append(_Request(decide, result_future, traceparent))
+        if is_from_client:
+            self._clients.on_request()
         self._wake_event.set()
         return await result_future
 
@@ -198,8 +205,10 @@ class Journal:
                 await self._wake_event.wait()
                 self._wake_event.clear()
                 while self._queue and self._close_error is None:
+                    await self._clients.wait()
                     await self._wait_for_batch()
-                    await self._commit_next()
+                    with self._clients.committing():
+                        await self._commit_next()
         except RebuildRequired as error:
             self.close_for_rebuild(error)
         except Exception as error:  # noqa: BLE001 every error must be reported to the replica

@@ -212,7 +212,9 @@ class Writer:
         journal = self._journal()
         with self._telemetry.span("write.commit") as span:
             commit_result = await journal.submit(
-                lambda proposal: self._decide_traced(span.context, call, journal, proposal), span.context
+                lambda proposal: self._decide_traced(span.context, call, journal, proposal),
+                span.context,
+                is_from_client=True,
             )
         decision = commit_result.value
         if decision.forward_to:

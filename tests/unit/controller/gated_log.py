@@ -45,6 +45,8 @@ class GatedLog:
         #: How the next appends fail: the error, and whether the commit is in the log nevertheless.
         self.failures: deque[tuple[LogError, CommitStored]] = deque()
         self.appended: list[bytes] = []
+        #: How long each append takes on the virtual clock.
+        self.latency_s = 0.0
 
     @property
     def identity(self) -> str:
@@ -64,6 +66,8 @@ class GatedLog:
             self.waiting.set()
             await self.gate.wait()
             self.waiting.clear()
+        if self.latency_s:
+            await asyncio.sleep(self.latency_s)
         failure = self.failures.popleft() if self.failures else None
         if failure is not None and failure[1] is CommitStored.NOT_WRITTEN:
             raise failure[0]

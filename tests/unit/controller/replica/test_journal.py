@@ -2,7 +2,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +22,7 @@ from controller.eventlog.errors import (
 )
 from controller.eventlog.port import MAX_COMMIT_BYTES, LeadershipLease
 from controller.pki.signing import Ed25519Signer
+from controller.replica.concurrent_clients import MAX_COUNTED_COMMIT_S, MAX_DELAY_COMMITS
 from controller.replica.journal import (
     IDLE_ITERATIONS,
     MAX_PROPOSED_BYTES,
@@ -44,6 +47,9 @@ from tests.unit.controller.gated_log import CommitStored, GatedLog
 
 ME = Identity("edge-a1-control", "edge-a1", "1")
 ROOT_KEY = bytes(32)
+
+#: The duration of an append in the tests of concurrent clients.
+COMMIT_S = 0.01
 
 
 def policy_key(number: int) -> Key:
@@ -154,6 +160,55 @@ async def test_continuous_writes_do_not_postpone_a_commit_indefinitely(bench: Jo
     bench.log.gate.set()
     await gather_results(first, *following)
     assert len(following) < MAX_REQUESTS_PER_COMMIT
+
+
+async def write_as_clients(bench: JournalHarness, clients: int, writes: int, hop_s: float) -> list[float]:
+    """Writes sequentially from each client, and returns the time that each write has spent in the journal.
+
+    Requests reach the journal one at a time and `hop_s` apart, as gRPC delivers them on a busy host.
+    """
+    transport, numbers = asyncio.Lock(), iter(range(clients * writes))
+    latencies_s = []
+
+    async def client() -> None:
+        for _ in range(writes):
+            async with transport:
+                await asyncio.sleep(hop_s)
+            start_s = time.monotonic()
+            await bench.journal.submit(partial(put, number=next(numbers)), is_from_client=True)
+            latencies_s.append(time.monotonic() - start_s)
+
+    await asyncio.gather(*(client() for _ in range(clients)))
+    return latencies_s
+
+
+async def test_concurrent_clients_share_commits_although_their_requests_trickle_in(bench: JournalHarness) -> None:
+    bench.log.latency_s = COMMIT_S
+    await write_as_clients(bench, clients=64, writes=3, hop_s=0.19 * COMMIT_S)
+    # Without waiting, a commit would contain only the five requests that arrive during the previous one.
+    assert 64 * 3 / len(bench.log.appended) > 15
+
+
+async def test_lone_client_is_not_delayed(bench: JournalHarness) -> None:
+    bench.log.latency_s = COMMIT_S
+    assert await write_as_clients(bench, clients=1, writes=5, hop_s=0.001) == pytest.approx([COMMIT_S] * 5)
+
+
+@pytest.mark.parametrize(("commit_s", "delay_s"), [(COMMIT_S, COMMIT_S), (1.0, MAX_COUNTED_COMMIT_S)])
+async def test_clients_that_have_finished_delay_only_one_write(
+    bench: JournalHarness, commit_s: float, delay_s: float
+) -> None:
+    bench.log.latency_s = commit_s
+    await write_as_clients(bench, clients=8, writes=2, hop_s=0.0)
+    latencies_s = await write_as_clients(bench, clients=1, writes=3, hop_s=0.0)
+    assert latencies_s == pytest.approx([delay_s + commit_s, commit_s, commit_s])
+
+
+async def test_slow_trickle_does_not_postpone_a_commit_indefinitely(bench: JournalHarness) -> None:
+    bench.log.latency_s = COMMIT_S
+    await write_as_clients(bench, clients=64, writes=1, hop_s=0.0)
+    latencies_s = await write_as_clients(bench, clients=64, writes=1, hop_s=0.9 * COMMIT_S)
+    assert max(latencies_s) <= (MAX_DELAY_COMMITS + 2) * COMMIT_S
 
 
 def slowly(proposal: Proposal, number: int) -> int:
