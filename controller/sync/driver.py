@@ -245,7 +245,8 @@ class SessionDriver:
 
     def stop_pacing(self, duration_s: float) -> None:
         """Sends all batched events now, and suspends batching for `duration_s` seconds."""
-        self._unpaced_until_s = time.monotonic() + duration_s
+        self._unpaced_until_s = max(self._unpaced_until_s, time.monotonic() + duration_s)
+        self._is_routine = False
         self._schedule_wake()
 
     def announce_waiters(self) -> None:

@@ -180,7 +180,11 @@ class WriteForwarder:
         # batching must stay suspended for a while.
         next_hop = self._next_hop(forward.to_controller)
         is_local = forward.to_controller == self._replica.config.controller.id
-        driver.flush(0.0 if is_local or next_hop is None else next_hop.compute_link_timeout_s(FORWARD_TIMEOUT_S))
+        suspend_s = 0.0 if is_local or next_hop is None else next_hop.compute_link_timeout_s(FORWARD_TIMEOUT_S)
+        if driver.is_child:
+            driver.flush(suspend_s)
+        else:
+            driver.stop_pacing(suspend_s)
         driver.send(sync_pb2.Frame(forward_reply=reply))
 
     async def _execute_or_relay(

@@ -5,7 +5,8 @@ hundred. A steady flow of routine events is therefore sent once per tick. The fi
 sent immediately. So is any other event, together with the routine events that precede it.
 
 Node reports are routine in both directions. Upstream, so are the records of a subtree's own activity: audit entries,
-node link changes, rollout steps and progress, and the commands issued within the subtree, with their results.
+node link changes, rollout steps and progress, the commands issued within the subtree with their results, and the
+resources that users declare in bulk. The subtree acts on these without its parent.
 """
 
 from __future__ import annotations
@@ -17,20 +18,34 @@ from federation.events.aspects import (
     ACTUAL_STATE,
     COMMAND,
     DELIVERY,
+    DESIRED_STATE,
     DOMAIN_ROLLOUT,
+    EXISTENCE,
     INVENTORY,
+    LIFECYCLE,
     LINK_STATE,
     LOCAL_EVENT,
     LOCAL_REPORT,
     NODE_ASSIGNMENT,
+    NODE_SPEC,
+    PLACEMENT,
+    POLICY,
+    POLICY_HISTORY,
+    POLICY_REVISION,
+    RELATIONSHIP,
 )
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from souverix.internal.v1.records_pb2 import DomainRolloutRecord
+from souverix.v1.lifecycle_pb2 import LIFECYCLE_PHASE_PROVISIONING, LifecycleState
 
 #: Aspects that nodes report automatically. No client waits for these events to be acknowledged.
 REPORTS: Final = (ACTUAL_STATE, LOCAL_REPORT, INVENTORY, LOCAL_EVENT)
+
+#: The resources that users write in bulk, by name prefix, and the aspects that declare them.
+_BULK_RESOURCES: Final = ("nodes/", "policies/", "relationships/")
+_BULK_ASPECTS: Final = (PLACEMENT, NODE_SPEC, DESIRED_STATE, POLICY, POLICY_REVISION, POLICY_HISTORY, RELATIONSHIP)
 
 #: Number of routine commits that are sent without delay after an idle period. It covers a command from issue to result.
 BURST = 8
@@ -49,7 +64,9 @@ def is_routine_upstream(state: FederationState, own_domain: str, applied_commit:
     command_keys = applied_commit.select_keys(COMMAND, DELIVERY)
     routine_count = (
         len(command_keys)
-        + len(applied_commit.select_keys(*REPORTS, LINK_STATE, NODE_ASSIGNMENT))
+        + len(applied_commit.select_keys(*REPORTS, LINK_STATE, NODE_ASSIGNMENT, *_BULK_ASPECTS))
+        + sum(key.subject.startswith(_BULK_RESOURCES) for key in applied_commit.select_keys(EXISTENCE))
+        + sum(_is_new_node(key.read(state)) for key in applied_commit.select_keys(LIFECYCLE))
         + sum(_is_on_track(key.read(state)) for key in applied_commit.select_keys(DOMAIN_ROLLOUT))
     )
     if applied_commit.authority_changed or routine_count < len(applied_commit.keys):
@@ -60,6 +77,11 @@ def is_routine_upstream(state: FederationState, own_domain: str, applied_commit:
     # A delivery's subject is "commands/ID/NODE".
     commands = {Key(key.domain, "/".join(key.subject.split("/")[:2]), COMMAND) for key in command_keys}
     return all(_was_issued_within(state, command, own_domain) for command in commands)
+
+
+def _is_new_node(lifecycle: LifecycleState | None) -> bool:
+    """Returns whether a node is in its first phase. Later phases, such as a quarantine, can be urgent."""
+    return lifecycle is not None and lifecycle.phase == LIFECYCLE_PHASE_PROVISIONING
 
 
 def _is_on_track(record: DomainRolloutRecord | None) -> bool:

@@ -11,11 +11,11 @@ import pytest
 from controller.features.rollouts.counts import FAILED
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.sync.scheduler import TICK_S
-from federation.events.aspects import COMMAND, DELIVERY, NODE_ASSIGNMENT, REVOCATION
+from federation.events.aspects import COMMAND, DELIVERY, LIFECYCLE, NODE_ASSIGNMENT, REVOCATION
 from federation.events.identifiers import Key
 from federation.sync.pacing import BURST
 from souverix.internal.v1 import assignment_pb2, records_pb2, sync_pb2
-from souverix.v1 import command_pb2, revocation_pb2
+from souverix.v1 import command_pb2, lifecycle_pb2, revocation_pb2
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.linked_federation import ControllerTree, ScriptedChild
 from tools.lab.waiting import until
@@ -80,6 +80,29 @@ async def test_steady_commands_share_commits_at_the_root(busy: ControllerTree) -
     assert root.state.next_offset - first_offset <= len(commands) / 5
 
 
+async def test_bulk_writes_share_commits_at_the_root_except_for_the_first(idle: ControllerTree) -> None:
+    root, zone = idle["global"], idle["zone"]
+    await immediately(idle, zone.create_policy("zone", "first"))
+    assert root.has_policy("zone", "first")
+
+    first_offset = root.state.next_offset
+    for number in range(50):
+        await zone.create_node("zone", f"n{number}")
+        await zone.create_policy("zone", f"p{number}")
+        await root.clock.advance(seconds=0.02)
+    await root.clock.advance(seconds=2 * TICK_S)
+
+    assert root.has_policy("zone", "p49")
+    assert root.state.next_offset - first_offset <= 2 * BURST
+
+
+async def test_quarantine_is_not_delayed(busy: ControllerTree) -> None:
+    key = Key("zone", "nodes/zone", LIFECYCLE)
+    quarantine = lifecycle_pb2.LifecycleState(phase=lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED)
+    await immediately(busy, busy["zone"].write(key, quarantine))
+    assert busy["global"].body(*key) == quarantine
+
+
 async def test_link_that_became_idle_delays_nothing(busy: ControllerTree) -> None:
     await busy["zone"].clock.advance(seconds=2 * TICK_S)
     for _ in range(3):
@@ -142,10 +165,12 @@ async def test_durable_retry_flushes_the_first_attempt(busy: ControllerTree) -> 
     assert busy["global"].body(*command)
 
 
-async def test_forwarded_write_is_not_delayed(busy: ControllerTree) -> None:
-    reply = await immediately(busy, busy["global"].create_policy("zone", "p1"))
-    assert reply.receipt.controller == "zone-control"
-    assert busy["global"].has_policy("zone", "p1")
+@pytest.mark.parametrize("source", ["region", "global"])
+async def test_forwarded_writes_are_not_delayed(busy: ControllerTree, source: str) -> None:
+    for number in range(2 * BURST):
+        reply = await immediately(busy, busy[source].create_policy("zone", f"p{number}"))
+        assert reply.receipt.controller == "zone-control"
+        assert busy[source].has_policy("zone", f"p{number}")
 
 
 async def test_wait_is_announced_again_after_a_reconnect(idle: ControllerTree) -> None:
