@@ -94,10 +94,15 @@ def test_failed_disk_writes_fall_back_to_a_limited_memory_buffer(tmp_path: Path)
 
 
 def record(settings: TelemetrySettings, directory: Path) -> None:
+    """Records telemetry as an earlier process would, whose exit also ends an export attempt that is in progress."""
+    earlier_threads = set(threading.enumerate())
     telemetry = start(settings, "x", {}, directory)
     telemetry.instrument(Metric("calls", "counter", "{call}", "Calls"))(1)
     telemetry.span("during the outage").end()
     telemetry.stop()
+    for thread in set(threading.enumerate()) - earlier_threads:
+        if thread.name.startswith("telemetry-"):
+            thread.join(WAIT_S)
 
 
 def test_telemetry_buffered_by_a_previous_process_is_delivered(tmp_path: Path) -> None:
