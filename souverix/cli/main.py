@@ -1,86 +1,40 @@
 """The entry point of `souverixctl`.
 
-Expected errors are printed without a traceback.
+Start-up is most of a typical command's cost, so this module imports almost nothing until it knows what is needed.
 """
 
-from __future__ import annotations
-
-import os
-import signal
+import gc
 import sys
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
 
-if "GRPC_VERBOSITY" not in os.environ:
-    os.environ["GRPC_VERBOSITY"] = "NONE"  # gRPC reads this at import time. The CLI reports errors itself.
+from souverix.cli.command_index import complete_command_name
 
-import click
-
-from souverix.cli.exit_codes import ExitCode
-from souverix.cli.program import COMPLETION_VARIABLE, PROGRAM, program
-from souverix.cli.suggestions import suggest_hint
-
-if TYPE_CHECKING:
-    from souverix.cli.output.output import Output
+#: The number of objects that may be allocated before the first garbage collection. Imports create about half as many.
+FIRST_COLLECTION_OBJECTS = 150_000
 
 
-def run(arguments: Sequence[str]) -> int:
-    """Runs one invocation. Returns its exit code."""
-    color = "--no-color" not in arguments
-    try:
-        exit_code = program.main(
-            args=list(arguments), prog_name=PROGRAM, complete_var=COMPLETION_VARIABLE, standalone_mode=False
-        )
-    except click.exceptions.NoArgsIsHelpError as error:
-        click.echo(error.ctx.get_help() if error.ctx else "", err=True)
-        return ExitCode.USAGE
-    except click.ClickException as error:
-        error.show()
-        if hint := suggest_hint(error):
-            click.echo(hint, err=True)
-        return ExitCode.USAGE
-    except (click.Abort, KeyboardInterrupt):
-        _create_output(color).note("interrupted")
-        return ExitCode.INTERRUPTED
-    except BrokenPipeError:
-        # The reader closed the pipe, so discard the remaining output.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        return ExitCode.FAILED
-    except Exception as error:
-        # Expected error types are imported only now, because their modules are slow to load.
-        from souverix.cli.errors import exit_code_for_error, to_client_error
+def postpone_garbage_collection() -> None:
+    """Skips the collections during imports, which free almost nothing. A long-running command collects as usual."""
+    thresholds = gc.get_threshold()
 
-        client_error = to_client_error(error)
-        if client_error is None:
-            raise
-        _create_output(color).error(client_error)
-        return exit_code_for_error(client_error)
-    return int(exit_code or ExitCode.OK)
+    def restore_thresholds(*_: object) -> None:
+        gc.set_threshold(*thresholds)
+        gc.callbacks.remove(restore_thresholds)
 
-
-def _create_output(color: bool) -> Output:
-    from souverix.cli.global_options import Format
-    from souverix.cli.output.output import Output  # Imported lazily; see `program`.
-
-    return Output(Format.TABLE, color=color)
-
-
-def _handle_interrupt(*_: object) -> None:
-    """Handles the first SIGINT and ignores later ones, which could leave a channel half closed and hang gRPC."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
-    raise KeyboardInterrupt
+    gc.callbacks.append(restore_thresholds)
+    gc.set_threshold(FIRST_COLLECTION_OBJECTS)
 
 
 def main() -> None:
     """Runs `souverixctl` and exits the process."""
-    if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-        signal.signal(signal.SIGINT, _handle_interrupt)
-    for stream in (sys.stdout, sys.stderr):
-        # On a non-UTF-8 terminal, print unsupported characters as "?" instead of failing.
-        reconfigure: Any = getattr(stream, "reconfigure", None)
-        if reconfigure is not None:
-            reconfigure(errors="replace")
-    sys.exit(run(sys.argv[1:]))
+    if complete_command_name():
+        return
+    postpone_garbage_collection()
+    from souverix.cli.invocation import run_process
+
+    exit_code = run_process()
+    # Spare the interpreter from collecting every module at exit. It still runs exit handlers and flushes the streams.
+    gc.freeze()
+    sys.exit(exit_code)
 
 
 if __name__ == "__main__":

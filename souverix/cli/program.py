@@ -15,7 +15,6 @@ from souverix.cli.groups import Group
 from souverix.settings.commands import DeferredCommand
 
 PROGRAM = "souverixctl"
-COMPLETION_VARIABLE = "_SOUVERIXCTL_COMPLETE"
 
 #: The commands by help section, each with its import path relative to `souverix.cli` and its summary.
 SECTIONS = {

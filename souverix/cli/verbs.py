@@ -7,12 +7,16 @@ from __future__ import annotations
 
 from difflib import get_close_matches
 from importlib import import_module
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
+from souverix.cli.command_index import read_subcommands
 from souverix.cli.kinds import KINDS, MODULES
 from souverix.cli.session import Verbs
+
+if TYPE_CHECKING:
+    from click.shell_completion import CompletionItem
 
 #: High enough to match only typos. With difflib's default, "deployments" resembles "enrollments".
 MIN_SIMILARITY = 0.75
@@ -50,6 +54,16 @@ class ResourceVerb(Verbs):
         for kind in KINDS:
             self.get_command(ctx, kind)
         return super().list_commands(ctx)
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+        """Completes a kind or an option, without importing the modules of all kinds."""
+        from click.shell_completion import CompletionItem  # Imported lazily: needed only for completion.
+
+        summaries = read_subcommands(str(self.name))
+        kinds = [
+            CompletionItem(kind, help=summary) for kind, summary in summaries.items() if kind.startswith(incomplete)
+        ]
+        return [*kinds, *click.Command.shell_complete(self, ctx, incomplete)]
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Lists the kinds."""

@@ -30,7 +30,7 @@ from controller import app
 from controller.config.file import load_config
 from controller.main import main as souverix_controller
 from federation.sync.backoff import Backoff
-from souverix.cli import main as cli
+from souverix.cli import invocation
 from souverix.cli.exit_codes import ExitCode
 from souverix.node.main import main as souverix_node
 from souverix.node.process import run_node
@@ -61,7 +61,7 @@ class _Souverixctl(click.Command):
     """Adapts the entry point of `souverixctl`, which handles its own errors, to click's test runner."""
 
     def main(self, args: Any = None, *_: Any, **__: Any) -> Any:
-        sys.exit(cli.run(args))
+        sys.exit(invocation.run(args))
 
 
 async def _serve_controller(settings_file: Path) -> None:

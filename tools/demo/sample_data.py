@@ -17,7 +17,7 @@ from pathlib import Path
 import click
 
 from souverix.cli.exit_codes import ExitCode
-from souverix.cli.main import run
+from souverix.cli.invocation import run
 from souverix.v1 import artifact_pb2, graph_pb2, node_pb2
 from tools.demo.federation import HARBOUR_ZONE, ISLAND, NODE_COUNT, ROOT, SIMULATED, ZONE, Demo
 from tools.demo.ferries import FERRIES

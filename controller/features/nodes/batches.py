@@ -224,6 +224,8 @@ class NodeBatches(ServicePart):
 def _decide_item(change: NodeWrite, context: WriteContext) -> None:
     """Adds one batch item's write to the proposed commit and checks it against the applicable rules."""
     savepoint = context.proposal.mark()
+    # The item's update mask says which fields `apply` declares.
+    context = context._replace(author=context.author and context.author._replace(request=change.request))
     change.decide(context)
     if context.check_rules is not None:
         context.check_rules(context)

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 from itertools import dropwhile
 from typing import Any
 
@@ -26,6 +26,7 @@ from souverix.cli.commands.domain_files import describe_controller, find_structu
 from souverix.cli.commands.federation.domains import DOMAINS
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.commands.fleet.policies import POLICIES
+from souverix.cli.commands.node_batches import prefetch_nodes
 from souverix.cli.confirmation import Subtree, any_of
 from souverix.cli.documents import BadField, Location
 from souverix.cli.errors import ManualChangeKept
@@ -76,7 +77,7 @@ class ResourceChange:
         """The resource's display name, such as "policy region-a/base"."""
         return f"{self.kind.noun} {options.short_name(self.name)}"
 
-    @property
+    @cached_property
     def values(self) -> dict[str, dict[str, Any]]:
         """Maps each changed field path to its "before" and "after" values. Unset values are omitted."""
         by_path: dict[str, dict[str, Any]] = {}
@@ -125,7 +126,7 @@ class ResourceChange:
         is_new = not (status.managed or status.manual_changes)
         return not self.blocker and (is_new or bool(self.committed_paths))
 
-    @property
+    @cached_property
     def requests(self) -> list[Any]:
         """The requests that apply the change, in order. Their etags make them fail after a concurrent modification.
 
@@ -212,9 +213,13 @@ def plan_changes(
             "add a file with a line such as `owner: network-team`, and run `apply` once before pruning",
         )
     changes, recordings = [], []
+    nodes = prefetch_nodes(session, [declaration.resource for declaration in declarations if declaration.kind is NODES])
     with session.output.progress() as progress:
         for declaration in progress.track(declarations, description="comparing"):
-            current_resource, manual_deletion = _fetch_current(session, declaration)
+            name = declaration.resource.name
+            current_resource, manual_deletion = (
+                (nodes[name], "") if name in nodes else _fetch_current(session, declaration)
+            )
             desired_resource = declaration.apply_to(current_resource)
             if declaration.kind not in SINGLETON_KINDS and (new_owner := owner or get_owner(current_resource)):
                 desired_resource.spec.labels[OWNER_LABEL] = new_owner

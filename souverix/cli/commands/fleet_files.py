@@ -22,6 +22,7 @@ from souverix.cli.commands.fleet.policies import POLICIES
 from souverix.cli.commands.fleet.policy_plan import format_plan
 from souverix.cli.commands.fleet_changes import ResourceChange, count_affected_nodes, list_resources, plan_changes
 from souverix.cli.commands.fleet_rollouts import find_prune_blockers, find_unfinished_rollouts, preview_policy_change
+from souverix.cli.commands.node_batches import BatchingWriter
 from souverix.cli.confirmation import MAX_NODES_WITHOUT_PROMPT, confirm, yes_option
 from souverix.cli.errors import ManualChangeKept
 from souverix.cli.exit_codes import ExitCode
@@ -163,20 +164,31 @@ def _has_refused_change(changes: Sequence[ResourceChange]) -> bool:
     return any(change.blocker for change in changes)
 
 
+def _create_writer(session: Session, changes: Sequence[ResourceChange]) -> BatchingWriter:
+    node_writes = (
+        (change.after.domain, request)
+        for change in changes
+        if change.kind is NODES and change.after is not None and not change.blocker
+        for request in change.requests
+    )
+    return BatchingWriter(session, node_writes)
+
+
 def _record_unchanged(session: Session, recordings: Sequence[ResourceChange]) -> None:
     """Writes resources that already match their files, so that only later edits count as manual changes."""
+    writer = _create_writer(session, recordings)
     with session.output.progress() as progress:
         for change in progress.track(recordings, description="recording"):
             try:
                 for request in change.requests:
-                    session.connection.call(request)
+                    writer.write(request)
             except ClientError as error:  # The fleet matches the files, so the pipeline must not fail.
                 session.output.warn(f"cannot record that {change.subject} matches its file: {error.message}")
 
 
 def _apply_changes(session: Session, changes: Sequence[ResourceChange]) -> None:
     """Sends each change that is not blocked or deferred. Raises `ManualChangeKept`, or `ClientError` if any fails."""
-    output = session.output
+    output, writer = session.output, _create_writer(session, changes)
     receipts: list[receipt_pb2.WriteReceipt] = []
     failures, deferred_prunes, skipped_prunes = [], {}, []
     pending_changes = {change.name: change for change in changes}
@@ -191,7 +203,7 @@ def _apply_changes(session: Session, changes: Sequence[ResourceChange]) -> None:
                 elif blockers := find_prune_blockers(session, change, pending_changes.values()):
                     deferred_prunes[change.subject] = blockers
                 else:
-                    receipts += [session.connection.call(request).receipt for request in change.requests]
+                    receipts += [writer.write(request) for request in change.requests]
                     applied_changes.append(change)
                     if not receipts[-1].arrival_pending:
                         del pending_changes[change.name]

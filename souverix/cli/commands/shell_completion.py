@@ -5,7 +5,8 @@ from __future__ import annotations
 import click
 from click.shell_completion import get_completion_class
 
-from souverix.cli.program import COMPLETION_VARIABLE, PROGRAM, program
+from souverix.cli.command_index import COMPLETION_VARIABLE
+from souverix.cli.program import PROGRAM, program
 from souverix.cli.session import Session, Verb
 
 

@@ -11,8 +11,9 @@ from types import MappingProxyType
 
 import pytest
 
+from souverix.cli.command_index import COMPLETION_VARIABLE
 from souverix.cli.exit_codes import ExitCode
-from souverix.cli.program import COMPLETION_VARIABLE, PROGRAM
+from souverix.cli.program import PROGRAM
 from souverix.v1 import audit_pb2
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import NoReply, ScriptedController
@@ -37,7 +38,7 @@ def real_run(
 
 LOADED = """
 import sys
-from souverix.cli.main import run
+from souverix.cli.invocation import run
 run(sys.argv[1:])
 print(*sys.modules, file=sys.stderr)
 """

@@ -95,7 +95,7 @@ WITHOUT = """
 import sys
 sys.modules["opentelemetry"] = None
 sys.modules["prometheus_client"] = None
-import controller.main, souverix.node.main, souverix.cli.main
+import controller.main, souverix.node.main, souverix.cli.invocation
 from souverix.telemetry.port import NOOP_TELEMETRY, TelemetryUnavailable
 from souverix.telemetry.settings import TelemetrySettings
 from souverix.telemetry.startup import start

@@ -37,7 +37,7 @@ apt-get -qq install --yes --download-only etcd-server
 WRITE = """
 /opt/souverix/ctl/bin/python -u - > writes.log 2>&1 <<'EOT' &
 import itertools, pathlib, time
-from souverix.cli.main import run
+from souverix.cli.invocation import run
 
 nodes = (f"write-{count}" for count in itertools.count(1))
 with open("acknowledged", "a", buffering=1) as acknowledged:

@@ -18,7 +18,7 @@ from google.protobuf.message_factory import GetMessageClass
 from google.rpc import error_details_pb2, status_pb2
 from grpc_status import rpc_status
 
-from souverix.cli.main import run
+from souverix.cli.invocation import run
 from souverix.cli.program import PROGRAM, program
 from souverix.v1 import node_pb2
 
