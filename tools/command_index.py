@@ -21,7 +21,8 @@ def _iter_lines(group: click.Group, prefix: str) -> Iterator[str]:
     for name in group.list_commands(context):
         _, command, _ = group.resolve_command(context, [name])
         if command is not None and not command.hidden:
-            yield f"{prefix}{name}\t{command.get_short_help_str()}\n"
+            # The placeholder of a deferred command has the summary that click shows.
+            yield f"{prefix}{name}\t{group.commands[name].get_short_help_str()}\n"
             if isinstance(command, click.Group):
                 yield from _iter_lines(command, f"{prefix}{name} ")
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
@@ -27,7 +27,10 @@ from souverix.client.absences import (
 )
 from souverix.client.staleness import Staleness
 from souverix.formatting import format_count
-from souverix.v1 import controller_pb2, domain_pb2
+from souverix.v1 import domain_pb2
+
+if TYPE_CHECKING:
+    from souverix.v1.controller_pb2 import GetSiteResponse
 
 #: Younger data needs no explanation. Controllers allow a link the same time to reconnect.
 MAX_UNEXPLAINED_AGE_S = 10
@@ -172,13 +175,17 @@ class DataAgeReporter:
         domains = self._list_subtree(root)
         if not domains or not depends_on_route(domains[0]):
             return domains
-        requests = build_ancestor_requests(domains[0], self._client.call(controller_pb2.GetSiteRequest()))
+        requests = build_ancestor_requests(domains[0], self._fetch_site())
         return [*(self._client.call(request).domain for request in requests), *domains]
 
     def _list_visible(self) -> Sequence[domain_pb2.Domain]:
         # A request without a domain is denied, and audited, if the user has roles in separate subtrees.
-        site = self._client.call(controller_pb2.GetSiteRequest())
-        return [domain for top in site.visible_domains for domain in self._list_subtree(top)]
+        return [domain for top in self._fetch_site().visible_domains for domain in self._list_subtree(top)]
+
+    def _fetch_site(self) -> GetSiteResponse:
+        from souverix.v1.controller_pb2 import GetSiteRequest  # Imported lazily: it loads much of the API.
+
+        return self._client.call(GetSiteRequest())
 
     def _list_subtree(self, root: str) -> Sequence[domain_pb2.Domain]:
         return self._client.fetch_all(domain_pb2.ListDomainsRequest(domain=root, include_subtree=True)).domains

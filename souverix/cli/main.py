@@ -9,7 +9,7 @@ import sys
 from souverix.cli.command_index import complete_command_name
 
 #: The number of objects that may be allocated before the first garbage collection. Imports create about half as many.
-FIRST_COLLECTION_OBJECTS = 150_000
+FIRST_COLLECTION_OBJECTS = 100_000
 
 
 def postpone_garbage_collection() -> None:

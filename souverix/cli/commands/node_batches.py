@@ -148,19 +148,20 @@ class BatchingWriter:
             return [error] * len(items) if error.outcome_unknown or error.is_retryable_elsewhere else []
         # The client retries only failed RPCs, but a failure to reach the master-of-record is reported for each item.
         deadline_s = time.monotonic() + self._session.connection.context.retry_for_s
-        while any(map(_is_transient, outcomes)) and time.monotonic() + MAX_BACKOFF_S < deadline_s:
+        latest_outcomes = outcomes
+        while any(map(_is_transient, latest_outcomes)) and time.monotonic() + MAX_BACKOFF_S < deadline_s:
             time.sleep(MAX_BACKOFF_S)
             try:
-                retried_outcomes = self._call(request)
+                latest_outcomes = self._call(request)
             except ApiError as error:
-                retried_outcomes = [error] * len(items)
-            outcomes = list(map(_combine_attempts, outcomes, retried_outcomes))
+                latest_outcomes = [error] * len(items)
+            outcomes = list(map(_combine_attempts, outcomes, latest_outcomes))
         return outcomes
 
     def _call(self, request: Any) -> list[WriteReceipt | ApiError]:
         """Sends a batch request, and returns the outcome of each item. Raises `ApiError` if the RPC fails."""
-        connection, method = self._session.connection, request.DESCRIPTOR.name.removesuffix("Request")
-        method = f"/souverix.v1.NodeService/{method}"
+        connection = self._session.connection
+        method = f"/souverix.v1.NodeService/{request.DESCRIPTOR.name.removesuffix('Request')}"
         results = connection.call(request).results
         if len(results) != len(request.items):
             message = f"the response has {len(results)} results for {len(request.items)} nodes"

@@ -19,17 +19,18 @@ from typing import IO, TYPE_CHECKING, Any, TextIO
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 from rich.cells import cell_len, chop_cells
-from rich.console import Console, RenderableType
 from rich.style import Style
 from rich.text import Span, Text
 
 from souverix.cli.global_options import LIST_FORMATS, Format
 from souverix.cli.output.json_yaml import write_yaml
+from souverix.cli.output.stream import Stream
 from souverix.cli.output.table import EMPTY_CELL, RenderedCell, Table, Wide, get_key_columns
 from souverix.client.errors import ApiError, ClientError
 from souverix.formatting import normalize_numbers
 
 if TYPE_CHECKING:
+    from rich.console import RenderableType
     from rich.progress import Progress, ProgressColumn
 
 # Wide enough that rich never truncates or wraps a result. The `table` module fits tables to the terminal.
@@ -94,8 +95,8 @@ class Output:
         """If `file` is set, it replaces both stdout and stderr."""
         self.format = format
         use_color = color and "NO_COLOR" not in os.environ and os.environ.get("TERM") != "dumb"
-        self.stdout = _console(file or sys.stdout, use_color, RESULT_WIDTH)
-        self.stderr = _console(file or sys.stderr, use_color, None)
+        self.stdout = Stream(file or sys.stdout, color=use_color, width=RESULT_WIDTH)
+        self.stderr = Stream(file or sys.stderr, color=use_color, width=None)
         self._printed_documents = 0
         self._has_printed_rows = False
         self._status = ""
@@ -204,27 +205,26 @@ class Output:
             text = escape_unprintable(cell) or EMPTY_CELL
             return RenderedCell(text, text, cell_len(text))
         text = cell.plain
-        if self.stdout.color_system is not None and (cell.style or cell.spans):
+        if self.stdout.has_color and (cell.style or cell.spans):
             text = self._colorize_cached(text, cell.style, *cell.spans)
         return RenderedCell(cell.plain, text, cell.cell_len)
 
     def _colorize(self, text: str, style: str | Style, *spans: Span) -> str:
-        with self.stdout.capture() as capture:
-            self.stdout.print(Text(text, style, spans=list(spans)), end="", soft_wrap=True)
+        with self.stdout.console.capture() as capture:
+            self.stdout.console.print(Text(text, style, spans=list(spans)), end="", soft_wrap=True)
         return capture.get()
 
     def show(self, renderable: RenderableType) -> None:
         """Prints an object that rich can draw, such as a tree."""
-        with self.stdout.capture() as capture:
-            self.stdout.print(renderable)
+        with self.stdout.console.capture() as capture:
+            self.stdout.console.print(renderable)
         text = "\n".join(line.rstrip() for line in capture.get().splitlines())
         print(text, file=self._text.file, flush=True)
 
     def line(self, *parts: Cell) -> None:
         """Prints one line, with two spaces between the parts. Without parts, it prints an empty line."""
         cells = [part if isinstance(part, Text) else styled(part) for part in parts]
-        self._text.print(Text("  ").join(cells), soft_wrap=True)
-        self._text.file.flush()
+        self._text.print(Text("  ").join(cells))
 
     def wrapped_line(self, *parts: Cell) -> None:
         """Like `line`, but on a terminal, continues a long line in marked rows. Uses stderr with JSON or YAML output.
@@ -232,14 +232,13 @@ class Output:
         Use it for untrusted text, which could otherwise be padded until it wraps, and then pass for a line of its own.
         """
         self.clear_status()
-        console = self._text if self.is_table else self.stderr
+        stream = self._text if self.is_table else self.stderr
         text = Text("  ").join(part if isinstance(part, Text) else styled(part) for part in parts)
         columns = shutil.get_terminal_size().columns
-        if console.is_terminal and text.cell_len > columns:
-            rows = text.wrap(console, max(columns - len(_CONTINUATION), 2), overflow="fold")
+        if stream.is_terminal and text.cell_len > columns:
+            rows = text.wrap(stream.console, max(columns - len(_CONTINUATION), 2), overflow="fold")
             text = Text(f"\n{_CONTINUATION}").join(rows)
-        console.print(text, soft_wrap=True)
-        console.file.flush()
+        stream.print(text)
 
     def block(self, lines: Iterable[str]) -> None:
         """Prints untrusted lines like `wrapped_line`, but without colours, which is fast enough for large output."""
@@ -255,7 +254,7 @@ class Output:
 
     def show_status(self, text: str) -> None:
         """Shows a progress line on stderr if that is a terminal. Results and notes erase it; tables do not."""
-        if text != self._status and self.stderr.is_terminal and not self.stderr.is_dumb_terminal:
+        if text != self._status and self.stderr.is_terminal and not self.stderr.console.is_dumb_terminal:
             self._status = text
             self.stderr.file.write(_ERASE_LINE + escape_unprintable(text)[: shutil.get_terminal_size().columns - 1])
             self.stderr.file.flush()
@@ -271,7 +270,7 @@ class Output:
         """Prints a note to stderr, rewriting client settings such as `server_name` as options (--server-name)."""
         self.clear_status()
         text = _SETTING_PATTERN.sub(lambda match: f"--{match[1].replace('_', '-')}", text)
-        self.stderr.print(Text(escape_unprintable(text), style=style), soft_wrap=True)
+        self.stderr.print(Text(escape_unprintable(text), style=style))
 
     def warn(self, text: str) -> None:
         """Prints an important note to stderr, in yellow."""
@@ -308,7 +307,7 @@ class Output:
         return Progress(
             TextColumn("{task.description}", markup=False),
             *(columns or (BarColumn(), TaskProgressColumn(), TimeElapsedColumn())),
-            console=self.stderr,
+            console=self.stderr.console,
             transient=True,
             disable=not self.stderr.is_terminal,
         )
@@ -335,19 +334,3 @@ def _write_csv(file: IO[str], rows: Iterable[Sequence[str]]) -> None:
 
 def _escape_json(text: str) -> str:
     return _UNSAFE_IN_JSON.sub(lambda match: f"\\u{ord(match.group()):04x}", text)
-
-
-def _console(stream: TextIO, color: bool, width: int | None) -> Console:
-    is_terminal = stream.isatty()
-    return Console(
-        file=stream,
-        force_terminal=is_terminal,
-        color_system="auto" if is_terminal and color else None,
-        no_color=not color,
-        width=width,
-        # Without a height, rich ignores the width on unknown terminals and uses 80 columns.
-        height=None if width is None else 1,
-        markup=False,
-        highlight=False,
-        emoji=False,
-    )

@@ -7,14 +7,16 @@ import os
 import signal
 import subprocess
 import sys
+from datetime import UTC, datetime, timedelta
 from types import MappingProxyType
 
 import pytest
 
 from souverix.cli.command_index import COMPLETION_VARIABLE
 from souverix.cli.exit_codes import ExitCode
+from souverix.cli.kinds import MODULES
 from souverix.cli.program import PROGRAM
-from souverix.v1 import audit_pb2
+from souverix.v1 import audit_pb2, node_pb2
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import NoReply, ScriptedController
 from tools.lab.waiting import DEADLINE_S
@@ -36,28 +38,82 @@ def real_run(
     )
 
 
+#: Runs the entry point, and prints the modules that it has imported from an exit handler.
 LOADED = """
-import sys
-from souverix.cli.invocation import run
-run(sys.argv[1:])
-print(*sys.modules, file=sys.stderr)
+import atexit, sys
+preloaded = set(sys.modules)
+atexit.register(lambda: print(*sys.modules.keys() - preloaded, file=sys.stderr))
+from souverix.cli.main import main
+main()
+"""
+
+#: Prints the number of garbage collections up to the exit, and whether they resume with the usual thresholds.
+COLLECTIONS = """
+import atexit, gc
+from souverix.cli.main import FIRST_COLLECTION_OBJECTS, main
+thresholds, phases = gc.get_threshold(), []
+def report():
+    count = len(phases)
+    objects = [[] for _ in range(2 * FIRST_COLLECTION_OBJECTS)]
+    print(count, gc.isenabled() and gc.get_threshold() == thresholds)
+atexit.register(report)
+gc.callbacks.append(lambda phase, _: phases.append(phase))
+main()
 """
 
 
-@pytest.mark.parametrize(
-    ("arguments", "needless"),
-    [
-        (("--help",), {"cryptography", "google", "grpc", "rich", "souverix.v1", "yaml"}),
-        (("get", "nodes", "--help"), {"cryptography", "yaml"}),
-    ],
-)
-def test_libraries_are_imported_lazily(arguments: tuple[str, ...], needless: set[str]) -> None:
-    result = subprocess.run(
-        [sys.executable, "-c", LOADED, *arguments], capture_output=True, text=True, check=True, timeout=DEADLINE_S
-    )
-    loaded = set(result.stderr.split())
+def run_script(script: str, *arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
+    command, variables = [sys.executable, "-c", script, *arguments], {**os.environ, **environment}
+    return subprocess.run(command, capture_output=True, text=True, check=True, timeout=DEADLINE_S, env=variables)
+
+
+def modules_for_completion(line: str) -> set[str]:
+    variables = {COMPLETION_VARIABLE: "bash_complete", "COMP_WORDS": line, "COMP_CWORD": str(line.count(" "))}
+    result = run_script(LOADED, **variables)
+    assert result.stdout.startswith("plain,")
+    return set(result.stderr.split())
+
+
+def test_help_imports_no_large_library() -> None:
+    loaded = set(run_script(LOADED, "--help").stderr.split())
     assert "click" in loaded
-    assert not loaded & needless
+    assert not loaded & {"cryptography", "google", "grpc", "rich", "souverix.v1", "yaml"}
+
+
+async def test_listing_nodes_imports_only_what_it_needs(serve: Serve, controller: ScriptedController) -> None:
+    reply = node_pb2.ListNodesResponse(nodes=[{"id": "n1"}], as_of_time=datetime.now(UTC) + timedelta(hours=1))
+    controller.on(node_pb2.ListNodesRequest, reply)
+    result = await asyncio.to_thread(run_script, LOADED, "get", "nodes", "--server", await serve(controller))
+    loaded = set(result.stderr.split())
+    assert "n1" in result.stdout
+    assert "grpc" in loaded
+    assert not loaded & {
+        "cryptography",
+        "jinja2",
+        "opentelemetry",
+        "rich.console",
+        "souverix.v1.controller_pb2",
+        "yaml",
+    }
+
+
+@pytest.mark.parametrize("line", ["souverixctl ", "souverixctl get no", "souverixctl rollout "])
+def test_completing_a_command_or_kind_imports_only_the_index(line: str) -> None:
+    own_modules = {"souverix", "souverix.cli", "souverix.cli.command_index", "souverix.cli.main"}
+    assert modules_for_completion(line) - {"gc"} == own_modules
+
+
+@pytest.mark.parametrize(
+    ("line", "modules"),
+    [("souverixctl get nodes --dom", {"souverix.cli.commands.fleet.nodes"}), ("souverixctl --no-color get no", set())],
+)
+def test_other_completions_import_only_their_command(line: str, modules: set[str]) -> None:
+    kind_modules = {f"souverix.cli.commands.{module}" for module in " ".join(MODULES.values()).split()}
+    assert modules_for_completion(line) & kind_modules == modules
+
+
+def test_garbage_collection_skips_the_imports_and_then_resumes() -> None:
+    assert run_script(COLLECTIONS, "get", "nodes", "--help").stdout.splitlines()[-1] == "0 True"
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
@@ -117,12 +173,20 @@ async def test_interrupted_watch_exits_quietly(serve: Serve, controller: Scripte
     assert errors.decode().splitlines()[1:] == ["", "interrupted"]
 
 
-def test_broken_pipe_exits_without_a_traceback() -> None:
+@pytest.mark.parametrize(
+    "variables", [{}, {COMPLETION_VARIABLE: "bash_complete", "COMP_WORDS": "souverixctl g", "COMP_CWORD": "1"}]
+)
+def test_broken_pipe_exits_without_a_traceback(variables: dict[str, str]) -> None:
     reader, writer = os.pipe()
     os.close(reader)
     try:
         result = subprocess.run(
-            [*COMMAND, "--version"], stdout=writer, stderr=subprocess.PIPE, check=False, timeout=DEADLINE_S
+            [*COMMAND, "--version"],
+            stdout=writer,
+            stderr=subprocess.PIPE,
+            env={**os.environ, **variables},
+            check=False,
+            timeout=DEADLINE_S,
         )
     finally:
         os.close(writer)
