@@ -7,11 +7,12 @@ from typing import Any
 
 import grpc
 import pytest
+import yaml
 
 from souverix.cli.commands import node_batches
 from souverix.cli.exit_codes import ExitCode
 from souverix.settings.config_files import FILES_KEY
-from souverix.v1 import access_pb2
+from souverix.v1 import access_pb2, receipt_pb2
 from souverix.v1.node_pb2 import (
     BatchCreateNodesRequest,
     BatchCreateNodesResponse,
@@ -23,8 +24,8 @@ from souverix.v1.node_pb2 import (
 )
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import ErrorReply, ScriptedController, ctl
-from tests.unit.cli.test_fleet_files import NOT_FOUND, RECEIPT, write_documents
 
+RECEIPT = receipt_pb2.WriteReceipt(controller="c", domain="a1")
 CREATED = {"receipt": RECEIPT}
 DENIED = ErrorReply(grpc.StatusCode.PERMISSION_DENIED)
 
@@ -42,9 +43,14 @@ def node(node_id: str, domain: str = "a1", configuration: object = None) -> dict
     return {"node": {"name": node_id, "domain": domain, "desiredState": desired_state}}
 
 
+def write_documents(directory: Path, *documents: object) -> str:
+    (directory / "nodes.yaml").write_text(yaml.safe_dump_all(documents))
+    return str(directory)
+
+
 @pytest.fixture(autouse=True)
 def no_nodes_exist(controller: ScriptedController) -> None:
-    controller.on(GetNodeRequest, NOT_FOUND)
+    controller.on(GetNodeRequest, ErrorReply(grpc.StatusCode.NOT_FOUND))
     controller.on(CreateNodeRequest, CreateNodeResponse(receipt=RECEIPT))
 
 
