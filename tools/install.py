@@ -4,7 +4,8 @@
 
 `etcd` is any supported version, and is never compiled. A name such as `etcd-3.7` installs that release series, with its
 snapshot restore tool, into the directory `.tools/etcd-3.7`. `kafka` needs Maven, and installs Apache Kafka's jars into
-`.tools/kafka`.
+`.tools/kafka`. `kubernetes` and `salt` are environments in `.tools/kubernetes` and `.tools/salt`. Salt runs on the
+Python that runs this script.
 
 Each program has several sources, which are tried in order. Programs that are already there are not replaced. Nothing
 is installed outside `.tools/`, and only standard Python is needed.
@@ -21,6 +22,7 @@ import re
 import shutil
 import string
 import subprocess
+import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -36,6 +38,7 @@ LIB = TOOLS / "lib"
 BUF_VERSION = "1.75.0"
 GRPCURL_VERSION = "v1.9.3"
 KAFKA_VERSION = "4.4.0"
+SALT_VERSION = "3008.4"
 
 #: The etcd versions that are built from source.
 ETCD_GO_VERSIONS = {"etcd-3.5": "v3.5.37", "etcd-3.7": "v3.7.5"}
@@ -49,6 +52,11 @@ CONDA_PACKAGES = {
     "redis-server": "redis-server=8.8",
     "syft": "syft=1.44",
 }
+
+KUBERNETES_PACKAGES = ("docker-compose", "kubernetes-client", "kubernetes-helm=4", "kubernetes-server")
+
+#: Environments, which have their own directory in `.tools`, and the program that shows that one is installed.
+ENVIRONMENTS = {"kubernetes": "bin/kube-apiserver", "salt": "bin/salt-master"}
 
 #: etcd's programs, and the Debian packages that contain them.
 ETCD_PACKAGES = {"etcd": "etcd-server", "etcdctl": "etcd-client"}
@@ -278,6 +286,20 @@ def from_conda_forge(name: str) -> None:
         place(prefix / "bin" / name.rstrip(string.digits), name)
 
 
+def kubernetes_from_conda_forge() -> None:
+    """Creates an environment with `KUBERNETES_PACKAGES`."""
+    prefix = TOOLS.resolve() / "kubernetes"
+    options = ("--yes", "--always-copy", f"--prefix={prefix}", "--channel=conda-forge")
+    run("micromamba", "create", *options, *KUBERNETES_PACKAGES)
+
+
+def salt_from_pypi() -> None:
+    """Creates a virtual environment with Salt, whose dependencies must not change the project's."""
+    environment = TOOLS.resolve() / "salt"
+    run(sys.executable, "-m", "venv", "--clear", str(environment))
+    run(str(environment / "bin" / "pip"), "install", f"salt=={SALT_VERSION}")
+
+
 class Source(NamedTuple):
     """One way to install a program."""
 
@@ -305,12 +327,21 @@ SOURCES: dict[str, list[Source]] = {
     },
     "docker-registry": [Source("Debian's package", registry_from_debian)],
     **{name: [Source("conda-forge", partial(from_conda_forge, name))] for name in CONDA_PACKAGES},
+    "kubernetes": [Source("conda-forge", kubernetes_from_conda_forge)],
+    "salt": [Source("PyPI", salt_from_pypi)],
 }
+
+
+def program_path(name: str) -> Path:
+    """Returns where one of `SOURCES` has its main program once it is installed."""
+    if name in ENVIRONMENTS:
+        return TOOLS / name / ENVIRONMENTS[name]
+    return TOOLS / name / "etcd" if name.startswith("etcd-") else BIN / name
 
 
 def obtain(name: str) -> list[str]:
     """Installs a program from the first source that has it. Returns lines to print."""
-    program = TOOLS / name / "etcd" if name.startswith("etcd-") else BIN / name
+    program = program_path(name)
     if os.access(program, os.X_OK):
         return []
     print(f"Installing {name} into .tools ...", flush=True)
