@@ -4,7 +4,7 @@ Each build runs its own benchmark code, in a separate checkout and virtual envir
 this build's, for figures that the earlier one does not have. The speed of a machine varies, so both builds run
 alternately. The result is the median of the ratios, with the lowest and the highest. The CPU time of
 the controllers is compared too, because other programs affect it least. Of all other figures, both builds'
-medians are given; `null` if a build has none.
+medians are given, `null` if a build has none, and their ratios. Both builds use this checkout's etcd and other tools.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 
 from tools.benchmarks import __main__ as benchmarks
 from tools.benchmarks.report import print_progress, rounded, to_json_line
+from tools.lab.processes import TOOLS
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -66,6 +67,8 @@ def main(arguments: Sequence[str]) -> int:
         print_progress(f"{options.commit}: is built")
         subprocess.run(["git", "clone", "-q", ROOT, earlier], check=True)
         subprocess.run(["git", "checkout", "-q", options.commit], cwd=earlier, check=True)
+        TOOLS.mkdir(exist_ok=True)
+        (earlier / TOOLS.name).symlink_to(TOOLS)
         if options.same_code:
             copy_benchmarks(earlier)
         subprocess.run(["make", "setup", "tools"], cwd=earlier, check=True, stdout=sys.stderr)
@@ -103,12 +106,17 @@ def compare(name: str, earlier: Path, pairs: int) -> dict[str, Any]:
         "controllers_cpu_ratio": spread(
             [a.controllers_cpu_s / b.controllers_cpu_s for a, b in zip(now, before, strict=True) if b.controllers_cpu_s]
         ),
-        "figures": {
-            figure: {"now": _median(now, figure), "before": _median(before, figure)}
-            for run in (*now, *before)
-            for figure in run.figures
-        },
+        "figures": {figure: _compare_figure(now, before, figure) for run in (*now, *before) for figure in run.figures},
     }
+
+
+def _compare_figure(now: Sequence[Run], before: Sequence[Run], figure: str) -> dict[str, Any]:
+    ratios = [
+        a.figures[figure] / b.figures[figure]
+        for a, b in zip(now, before, strict=True)
+        if figure in a.figures and b.figures.get(figure)
+    ]
+    return {"now": _median(now, figure), "before": _median(before, figure), "ratio": spread(ratios)}
 
 
 def _median(runs: Sequence[Run], figure: str) -> float | None:
