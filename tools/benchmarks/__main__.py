@@ -17,6 +17,7 @@ BENCHMARKS = {
     "commands": "tools.benchmarks.commands",
     "catchup": "tools.benchmarks.catchup",
     "writes": "tools.benchmarks.writes",
+    "operations": "tools.benchmarks.operations",
     "export": "tools.benchmarks.export",
     "soak": "tools.benchmarks.soak",
     "agent": "tools.benchmarks.agent",

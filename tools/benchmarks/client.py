@@ -12,12 +12,15 @@ from typing import NamedTuple
 
 import grpc
 
+from souverix.trust.channels import ClientTls
 from souverix.v1 import node_pb2
+from tools.lab.channels import open_channel
 
 #: Maximum size of a batch in the API.
 BATCH_ITEMS = 500
 
 SET_DESIRED_STATE = "/souverix.v1.NodeService/UpdateNode"
+CREATE_NODE = "/souverix.v1.NodeService/CreateNode"
 BATCH_CREATE_NODES = "/souverix.v1.NodeService/BatchCreateNodes"
 
 Call = grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
@@ -63,26 +66,33 @@ async def create_nodes(address: str, ids: Sequence[str]) -> None:
 
 
 class Answered(NamedTuple):
-    """Replies in any order, and the total duration."""
+    """Replies and their latencies in any order, and the total duration."""
 
     replies: list[bytes]
+    latencies_s: list[float]
     took_s: float
 
 
-async def call_all(address: str, method: str, requests: Sequence[bytes], callers: int) -> Answered:
+async def call_all(
+    address: str, method: str, requests: Sequence[bytes], callers: int, tls: ClientTls | None = None
+) -> Answered:
     """Sends all calls from concurrent clients, each with one call in flight. Raises `grpc.RpcError`."""
-    async with grpc.aio.insecure_channel(address, options=_OPTIONS) as channel:
+    async with open_channel(address, _OPTIONS, tls) as channel:
         await channel.channel_ready()
         call: Call = channel.unary_unary(method)
         waiting = iter(requests)
+        replies: list[bytes] = []
+        latencies_s: list[float] = []
 
-        async def caller() -> list[bytes]:
-            return [await call(request) for request in waiting]
+        async def caller() -> None:
+            for request in waiting:
+                sent_s = time.perf_counter()
+                replies.append(await call(request))
+                latencies_s.append(time.perf_counter() - sent_s)
 
         began_s = time.perf_counter()
-        parts = await asyncio.gather(*(caller() for _ in range(callers)))
-        took_s = time.perf_counter() - began_s
-        return Answered([reply for part in parts for reply in part], took_s)
+        await asyncio.gather(*(caller() for _ in range(callers)))
+        return Answered(replies, latencies_s, time.perf_counter() - began_s)
 
 
 def check_batches(replies: Iterable[bytes]) -> None:

@@ -29,6 +29,9 @@ CALL_TIMEOUT_S = 60.0
 #: A process has settled when its CPU usage is within this many cores of its idle usage.
 SETTLED_CORES = 0.04
 
+#: The interval for polling an ancestor until it has a domain's events.
+SYNC_POLL_S = 0.25
+
 _CORES = sorted(os.sched_getaffinity(0))
 
 #: The core of the controller that is measured, and those of all other programs.
@@ -116,6 +119,14 @@ class Deployment(BenchmarkFederation):
     def state_events(self, domain: str, at: str = "") -> int:
         """Like `events`, for the lane of reported states."""
         return self.events(domain, at)[stream_pb2.LANE_STATE]
+
+    def wait_until_synced(self, domain: str, at: str, limit_s: float) -> None:
+        """Waits until the controller of `at` has every event that a domain has now. Raises `RuntimeError`."""
+        written, end_s = self.events(domain), time.monotonic() + limit_s
+        while not self.events(domain, at) >= written:
+            if time.monotonic() > end_s:
+                raise RuntimeError(f"{at} has not received all events of {domain} within {limit_s:g} s")
+            time.sleep(SYNC_POLL_S)
 
 
 def used_cores(processes: Sequence[RunningProcess], duration_s: float) -> list[float]:

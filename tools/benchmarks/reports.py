@@ -24,7 +24,7 @@ import grpc
 
 from souverix.v1 import policy_pb2
 from tools.benchmarks.deployment import CALL_TIMEOUT_S, cpu_s, create_deployment, used_cores, wait_until_idle
-from tools.benchmarks.linked_zone import ASK_S, LinkedZone
+from tools.benchmarks.linked_zone import LinkedZone
 from tools.benchmarks.report import percentile, print_progress, run_from_command_line, single_run
 from tools.benchmarks.swarm.driver import Swarm
 from tools.lab.layout import DomainPlan
@@ -165,11 +165,7 @@ class _Tree:
         ordered = self._swarm.ordered_reports
         if not self._swarm.wait(lambda now: now.acknowledged_reports == ordered, WAIT_S):
             raise RuntimeError(f"not all reports are acknowledged: {self._swarm.counters()}")
-        written, end_s = self._deployment.events(ZONE), time.monotonic() + WAIT_S
-        while not self._deployment.events(ZONE, ROOT) >= written:
-            if time.monotonic() > end_s:
-                raise RuntimeError(f"the root has not got all reports within {WAIT_S:g} s")
-            time.sleep(ASK_S)
+        self._deployment.wait_until_synced(ZONE, ROOT, WAIT_S)
 
 
 def _note_versions(steps: Iterable[Any], seen_s: dict[str, float]) -> None:
