@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -44,3 +45,15 @@ def cost(pid: int) -> Cost:
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     cpu_s = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
     return Cost(cpu_s, int(fields[21]) * os.sysconf("SC_PAGE_SIZE"))
+
+
+def group_cpu_s(group: int) -> float:
+    """Returns the CPU time of all processes in a process group, including their children that have exited."""
+    ticks = 0
+    for stat in Path("/proc").glob("[0-9]*/stat"):
+        with suppress(OSError):  # The process has exited.
+            # After the parenthesized name, pgrp is field 2, and utime, stime, cutime and cstime start at 11.
+            fields = stat.read_text().rpartition(")")[2].split()
+            if int(fields[2]) == group:
+                ticks += sum(map(int, fields[11:15]))
+    return ticks / os.sysconf("SC_CLK_TCK")
