@@ -1,6 +1,11 @@
 """Delivers commands to nodes while this replica is the leader. Each delivery is recorded before the command is sent.
 
 This module performs the I/O. The decisions are made by `Deliverer` in `controller/fleet/commands/deliverer.py`.
+
+The dispatcher works in rounds: it passes inputs to the deliverer, commits the resulting records, and then sends frames.
+A round normally starts after the commit that brings a command. An idle dispatcher instead runs the round on the drafted
+commit, and adds its records to it, which saves a commit. It does so only if that commit contains nothing but new
+commands. The rules of delivery read the committed state, and would miss a freeze or a revocation in the same commit.
 """
 
 from __future__ import annotations
@@ -10,10 +15,12 @@ import contextlib
 import logging
 import random
 from collections import deque
-from collections.abc import Iterator, Mapping
-from dataclasses import replace
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from functools import partial
 
+from controller.errors.exceptions import JournalError
+from controller.eventlog.errors import LogError
 from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.assignment.backlog_holds import is_command_held, lift_backlog_holds
 from controller.fleet.assignment.desired_state import DesiredStates
@@ -55,9 +62,10 @@ from controller.fleet.commands.messages import (
 )
 from controller.fleet.commands.rejections import Rejections
 from controller.fleet.commands.targets import delivered_domains
+from controller.fleet.commands.window import CommandKey
 from controller.fleet.desired.change_rules import check_levels, get_inherited_freezes
 from controller.fleet.lifecycle.transitions import accepts_command
-from controller.fleet.state_view import set_time
+from controller.fleet.state_view import StateView, set_time
 from controller.nodelink.command_results import prepare_result
 from controller.nodelink.incidents import is_isolated
 from controller.nodelink.link import MAX_ID_LENGTH, Link
@@ -71,7 +79,7 @@ from controller.replica.retrying_commits import commit, split_submissions
 from controller.scheduling.sliced_scan import iter_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.telemetry.commands import CommandTraces
-from federation.events.aspects import BACKLOG_LIFT, COMMAND, COMMAND_CANCEL, DELIVERY, LIFECYCLE
+from federation.events.aspects import AUDIT, BACKLOG_LIFT, COMMAND, COMMAND_CANCEL, DELIVERY, LIFECYCLE
 from federation.events.clock import MAX_AHEAD_MS
 from federation.events.codec import Write
 from federation.events.identifiers import Key
@@ -95,6 +103,23 @@ MAX_INBOX = 50_000
 #: Number of command and delivery records to read before yielding to other tasks.
 RECORDS_PER_SLICE = 500
 
+#: Maximum number of targets for which a round runs on the drafted commit, and thereby delays it. With more targets, the
+#: cost of another commit is negligible.
+MAX_DRAFTED_TARGETS = 64
+
+
+@dataclass(slots=True)
+class _Round:
+    """The deliverer's decisions that have yet to take effect."""
+
+    effects: list[Effect] = field(default_factory=list)
+    #: The journal requests that write the records among `effects`, in order, unless they have been drafted already.
+    submissions: list[Callable[[Proposal], None]] = field(default_factory=list)
+    #: The deliveries that wait only for their node's redundancy group.
+    permit_requests: list[DeliveryTarget] = field(default_factory=list)
+    #: The timestamps of the round's commands that were not committed yet when it started.
+    drafted_hlcs: dict[Key, int] = field(default_factory=dict)
+
 
 class Dispatcher:
     """Delivers commands while this replica is leader."""
@@ -114,10 +139,7 @@ class Dispatcher:
         self._domains: frozenset[str] = frozenset()
         #: None while the deliverer is being rebuilt.
         self._deliverer: Deliverer | None = None
-        #: The effects of the current round. Commands are only sent after the round's records are committed.
-        self._effects: list[Effect] = []
-        #: The deliveries of the current round that wait only for their node's redundancy group.
-        self._permit_requests: list[DeliveryTarget] = []
+        self._round = _Round()
         #: For each node with commands that an incomplete backlog holds, one of these deliveries.
         self._held_targets: dict[str, DeliveryTarget] = {}
         #: Recreated in every round, because they cache replicated state.
@@ -162,10 +184,11 @@ class Dispatcher:
             return False
         if self._deliverer is None or self._changed_commands:
             return True
-        if any(target.node == link.node for target in self._permit_requests):
+        if any(target.node == link.node for target in self._round.permit_requests):
             return True
         return not self._deliverer.has_served(link.node, link.session.token, self._clock.now_ms()) or any(
-            isinstance(effect, SendCommand | SendCancel) and effect.target.node == link.node for effect in self._effects
+            isinstance(effect, SendCommand | SendCancel) and effect.target.node == link.node
+            for effect in self._round.effects
         )
 
     # Main loop.
@@ -181,19 +204,65 @@ class Dispatcher:
                 if self._needs_rebuild or self._has_recovered != self._clock.has_recovered():
                     link_ids = {} if self._has_dropped_inputs else deliverer.link_ids()
                     deliverer = await self._new_deliverer(journal, link_ids)
-                self._desired_states = DesiredStates(self._replica.state)
-                self._rejections = Rejections(self._replica.state)
-                effects: list[Effect] = []
-                for item in self._next_inputs(journal, deliverer):
-                    effects += deliverer.step(item, self._clock.now_ms())
-                effects += deliverer.tick(self._clock.now_ms())
-                self._deliverer, self._effects = deliverer, effects
-                self._permit_requests = [effect.target for effect in effects if isinstance(effect, RequestPermit)]
-                await self._apply_effects(journal, effects)
-                self._effects = []
-                deliverer.mark_committed()
-                await self._request_permits(journal, deliverer)
-                await self._wait_until(deliverer.next_due_ms())
+                self._start_round(deliverer, self._next_inputs(journal, deliverer))
+                await self._finish_round(journal, deliverer)
+                while await self._wait_for_work(journal, deliverer):
+                    await self._finish_round(journal, deliverer)
+
+    def _start_round(self, deliverer: Deliverer, inputs: Iterable[DelivererInput]) -> None:
+        self._desired_states = DesiredStates(self._replica.state)
+        self._rejections = Rejections(self._replica.state)
+        now_ms = self._clock.now_ms()
+        effects = [effect for item in inputs for effect in deliverer.step(item, now_ms)]
+        self._deliverer, self._round = deliverer, _plan_round(effects + deliverer.tick(now_ms))
+
+    async def _finish_round(self, journal: Journal, deliverer: Deliverer) -> None:
+        """Performs the round's effects. Delivery records are committed before any frame is sent."""
+        for submission in self._round.submissions:
+            await commit(journal, submission)
+        desired_states = DesiredStates(self._replica.state)
+        for effect in self._round.effects:
+            if not isinstance(effect, RecordDelivery | RequestPermit):
+                self._send(effect, desired_states)
+        self._round.effects = []
+        deliverer.mark_committed()
+        if self._round.permit_requests:
+            await self._request_permits(journal, deliverer)
+        self._round = _Round()
+
+    async def _wait_for_work(self, journal: Journal, deliverer: Deliverer) -> bool:
+        """Waits until a round is due. Returns True if one has started on a drafted commit, which has since ended."""
+        if self._inbox or self._changed_commands or self._needs_rebuild:
+            await asyncio.sleep(0)
+            return False
+        self._wake_event.clear()
+        with journal.amending(partial(self._start_round_on_draft, journal, deliverer)) as outcome:
+            await self._wait_until(deliverer.next_due_ms())
+            if not self._round.drafted_hlcs:
+                return False
+            try:
+                await outcome
+            except (JournalError, LogError):
+                # If the outcome is unknown, the term ends, and the next leader goes by the log.
+                commands = set(map(_get_command_key, self._round.drafted_hlcs))
+                self._round = _plan_round(deliverer.retract(commands, self._round.effects))
+        return True
+
+    def _start_round_on_draft(self, journal: Journal, deliverer: Deliverer, proposal: Proposal) -> bool:
+        """Runs a round for a proposal's commands, and adds its first records. Returns False if the commands must wait.
+
+        They wait for any input that has arrived before them, such as an older command or a closed link.
+        """
+        hlcs = _find_lone_commands(proposal, self._domains)
+        if not hlcs or self._wake_event.is_set() or self._has_recovered != self._clock.has_recovered():
+            return False
+        commands = (self._load_command(proposal, *_get_command_key(key), journal, {}) for key in hlcs)
+        self._start_round(deliverer, filter(None, commands))
+        self._round.drafted_hlcs = hlcs
+        if self._round.submissions:
+            self._round.submissions.pop(0)(proposal)
+        self._wake_event.set()
+        return True
 
     async def _new_deliverer(self, journal: Journal, link_ids: Mapping[DeliveryTarget, bytes | None]) -> Deliverer:
         """Builds a deliverer from the replicated state and open links. `link_ids` comes from the previous deliverer."""
@@ -206,7 +275,6 @@ class Dispatcher:
         self._inbox, self._has_dropped_inputs = deque(messages), False
         self._is_restored = journal.identity.incarnation != FIRST_INCARNATION
         self._changed_commands.clear()
-        self._permit_requests = []
         self._domains = delivered_domains(state.authority, journal.identity.controller)
         deliverer = Deliverer(
             journal.fencing_token,
@@ -229,7 +297,7 @@ class Dispatcher:
         ]
         read_count = 0
         for _, domain, command_id in sorted(commands):
-            command_seen = self._load_command(domain, command_id, journal, link_ids)
+            command_seen = self._load_command(state, domain, command_id, journal, link_ids)
             if command_seen is not None:
                 effects += deliverer.step(command_seen, self._clock.now_ms())
                 read_count += 1 + len(command_seen.command.nodes)
@@ -239,8 +307,8 @@ class Dispatcher:
         for link in filter(self._can_send_commands, self._links):
             effects += deliverer.step(_build_link_opened(link), self._clock.now_ms())
         _log.info("command dispatch started", extra={"open": deliverer.open_count()})
-        await self._apply_effects(journal, effects)
-        deliverer.mark_committed()
+        self._round = _plan_round(effects)
+        await self._finish_round(journal, deliverer)
         return deliverer
 
     def _on_commit(self, applied_commit: AppliedCommit) -> None:
@@ -253,10 +321,12 @@ class Dispatcher:
                 self._wake_event.set()
         state = self._replica.state
         keys = [key for key in applied_commit.select_keys(COMMAND, COMMAND_CANCEL) if key.domain in self._domains]
+        hlcs = {key: write.hlc if (write := state.winner(key)) else 0 for key in keys}
         # Loading a commit's commands can take several rounds, in which a later command must not come first.
-        for key in sorted(keys, key=lambda key: write.hlc if (write := state.winner(key)) else 0):
-            self._changed_commands.append((key.domain, key.subject.partition("/")[2]))
-            self._wake_event.set()
+        for key in sorted(hlcs, key=hlcs.__getitem__):
+            if hlcs[key] != self._round.drafted_hlcs.get(key):
+                self._changed_commands.append(_get_command_key(key))
+                self._wake_event.set()
         lifted_nodes = [key.subject.partition("/")[2] for key in applied_commit.select_keys(BACKLOG_LIFT)]
         for node in list(self._held_targets) if applied_commit.holds_changed else lifted_nodes:
             if target := self._held_targets.pop(node, None):
@@ -285,7 +355,7 @@ class Dispatcher:
         read_count = 0
         while self._changed_commands and read_count < RECORDS_PER_SLICE:
             domain, command_id = self._changed_commands.popleft()
-            command_seen = self._load_command(domain, command_id, journal, {})
+            command_seen = self._load_command(self._replica.state, domain, command_id, journal, {})
             if command_seen is not None:
                 read_count += 1 + len(command_seen.command.nodes)
                 yield command_seen
@@ -295,10 +365,6 @@ class Dispatcher:
                     yield CancelSeen(domain, command_id, command_seen.cancelled_nodes)
 
     async def _wait_until(self, due_ms: int | None) -> None:
-        if self._inbox or self._changed_commands or self._needs_rebuild:
-            await asyncio.sleep(0)
-            return
-        self._wake_event.clear()
         timeout_s = None if due_ms is None else max(0.0, (due_ms - self._clock.now_ms()) / 1000)
         if not self._has_recovered:
             timeout_s = POLL_INTERVAL_S
@@ -364,12 +430,16 @@ class Dispatcher:
         return link is not None and (link.awaits_first_report or not link.session.is_unlocked)
 
     def _load_command(
-        self, domain: str, command_id: str, journal: Journal, link_ids: Mapping[DeliveryTarget, bytes | None]
+        self,
+        state_view: StateView,
+        domain: str,
+        command_id: str,
+        journal: Journal,
+        link_ids: Mapping[DeliveryTarget, bytes | None],
     ) -> CommandSeen | None:
         """Loads a command and its recorded deliveries, or returns None if the command is unknown."""
-        state = self._replica.state
         subject = get_command_subject(command_id)
-        write = state.winner(Key(domain, subject, COMMAND))
+        write = state_view.winner(Key(domain, subject, COMMAND))
         if write is None:
             return None
         command = command_from_record(domain, write.body(), write.hlc)
@@ -382,7 +452,7 @@ class Dispatcher:
                 recorded_deliveries[node] = RecordedDelivery(
                     delivery, is_current_incarnation, link_ids.get(delivery.target)
                 )
-        cancellations = read_cancellations(state, domain, subject)
+        cancellations = read_cancellations(state_view, domain, subject)
         return CommandSeen(command, recorded_deliveries, cancellations.for_all is not None, cancellations.nodes)
 
     def _load_delivery(self, target: DeliveryTarget) -> tuple[Delivery, Write] | None:
@@ -395,7 +465,7 @@ class Dispatcher:
 
     async def _request_permits(self, journal: Journal, deliverer: Deliverer) -> None:
         """Commits the requested permits that the groups allow. The deliverer repeats the other requests later."""
-        groups, requests = self._replica.nodes.groups, self._permit_requests
+        groups, requests = self._replica.nodes.groups, self._round.permit_requests
 
         def draft(proposal: Proposal, targets: list[DeliveryTarget]) -> list[DeliveryTarget]:
             drafter = PermitDrafter(proposal, groups.find_nodes)
@@ -409,36 +479,6 @@ class Dispatcher:
             batch = requests[start : start + PERMITS_PER_COMMIT]
             for target in await commit(journal, partial(draft, targets=batch)):
                 deliverer.step(ChangeAllowed(target), self._clock.now_ms())
-        self._permit_requests = []
-
-    async def _apply_effects(self, journal: Journal, effects: list[Effect]) -> None:
-        """Performs the effects. Delivery records are committed before any frame is sent."""
-        principal = f"controller:{journal.identity.controller}"
-        records = [
-            (effect.delivery.target, delivery_to_message(effect.delivery))
-            for effect in effects
-            if isinstance(effect, RecordDelivery)
-        ]
-        lifts = {
-            effect.target: effect.command
-            for effect in effects
-            if isinstance(effect, SendCommand) and effect.command.action.apply_desired_state.lift_hold
-        }
-
-        def draft(proposal: Proposal, group: list[tuple[DeliveryTarget, command_pb2.Delivery]]) -> None:
-            for target, message in group:
-                proposal.write(*get_delivery_key(target), message, principal=principal)
-                if target in lifts and message.state == command_pb2.DELIVERY_STATE_DISPATCHED:
-                    command, subject = lifts[target], f"nodes/{target.node}"
-                    lift_hold(proposal, target.domain, subject, command.last_hold_hlc)
-                    lift_backlog_holds(proposal, target.domain, subject, command.last_backlog_hold_hlcs)
-
-        for group in split_submissions(records, lambda record: record[1].ByteSize()):
-            await commit(journal, partial(draft, group=group))
-        desired_states = DesiredStates(self._replica.state)
-        for effect in effects:
-            if not isinstance(effect, RecordDelivery | RequestPermit):
-                self._send(effect, desired_states)
 
     def _find_effect_link(self, effect: SendCommand | SendCancel | AcknowledgeAnswer) -> Link | None:
         """Returns the link on which to perform an effect, or None if that link has closed in the meantime."""
@@ -460,6 +500,52 @@ class Dispatcher:
                 effect.target, effect.command.traceparent, effect.attempt
             )
         link.send(frame)
+
+
+def _get_command_key(key: Key) -> CommandKey:
+    return key.domain, key.subject.partition("/")[2]
+
+
+def _find_lone_commands(proposal: Proposal, domains: frozenset[str]) -> dict[Key, int]:
+    """Returns the timestamps of a proposal's commands in `domains`, oldest first.
+
+    The result is empty unless the proposal contains only new commands with few targets, and audit entries.
+    """
+    hlcs, target_count = {}, 0
+    for key in proposal.list_written_keys():
+        if key.aspect == AUDIT:
+            continue
+        if key.aspect != COMMAND or proposal.state.siblings(key):
+            return {}
+        if key.domain in domains:
+            [write] = proposal.siblings(key)
+            hlcs[key] = write.hlc
+            target_count += len(write.unchecked_body().nodes)
+    return hlcs if proposal.is_local and target_count <= MAX_DRAFTED_TARGETS else {}
+
+
+def _plan_round(effects: list[Effect]) -> _Round:
+    """Returns the round that performs `effects`."""
+    records, permit_requests, lifts = [], [], {}
+    for effect in effects:
+        if isinstance(effect, RecordDelivery):
+            records.append((effect.delivery.target, delivery_to_message(effect.delivery)))
+        elif isinstance(effect, RequestPermit):
+            permit_requests.append(effect.target)
+        elif isinstance(effect, SendCommand) and effect.command.action.apply_desired_state.lift_hold:
+            lifts[effect.target] = effect.command
+
+    def draft(proposal: Proposal, group: list[tuple[DeliveryTarget, command_pb2.Delivery]]) -> None:
+        principal = f"controller:{proposal.identity.controller}"
+        for target, message in group:
+            proposal.write(*get_delivery_key(target), message, principal=principal)
+            if target in lifts and message.state == command_pb2.DELIVERY_STATE_DISPATCHED:
+                command, subject = lifts[target], f"nodes/{target.node}"
+                lift_hold(proposal, target.domain, subject, command.last_hold_hlc)
+                lift_backlog_holds(proposal, target.domain, subject, command.last_backlog_hold_hlcs)
+
+    groups = split_submissions(records, lambda record: record[1].ByteSize())
+    return _Round(effects, [partial(draft, group=group) for group in groups], permit_requests)
 
 
 def _build_frame(

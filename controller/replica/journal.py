@@ -16,7 +16,8 @@ import logging
 import os
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, TypeVar
 
@@ -144,6 +145,7 @@ class Journal:
         self._loop = asyncio.get_running_loop()
         self._queue: deque[_Request] = deque()
         self._wake_event = asyncio.Event()
+        self._amendment: _Request | None = None
         self._in_flight: list[_Result] = []
         self._last_batch_size = 0
         self._close_error: JournalError | None = None
@@ -178,6 +180,21 @@ class Journal:
         self._queue.append(_Request(decide, result_future, traceparent))
         self._wake_event.set()
         return await result_future
+
+    @contextmanager
+    def amending(self, amend: Callable[[Proposal], bool]) -> Iterator[asyncio.Future[CommitResult[None]]]:
+        """Lets `amend` add events to one commit of other requests. Only one such block may be open at a time.
+
+        `amend` is called after the last request of each batch, so the drafts that it sees are final, and its events are
+        committed if and only if they are. It returns False to leave a commit unchanged, or True to join it. The future
+        then resolves like `submit`. `amend` must not raise, and may add at most `MAX_PROPOSED_BYTES - FULL_BYTES`.
+        """
+        request = self._amendment = _Request(amend, self._loop.create_future())
+        try:
+            yield request.future
+        finally:
+            self._amendment = None
+            request.future.cancel()
 
     def close_for_rebuild(self, rebuild: RebuildRequired) -> JournalClosed:
         """Closes the journal so that the replica can restart in process. Returns the error to raise to callers."""
@@ -245,6 +262,7 @@ class Journal:
         if proposal.is_empty:
             self._complete_in_flight(None)
             return
+        self._amend(proposal)
         epoch_nonce = self._epoch_nonce.get(proposal.wall_ms, self._loop.time())
         built_commit = proposal.build(os.urandom(16), self._replica, self.fencing_token, epoch_nonce)
         traces = (result.request.trace for result in self._in_flight)
@@ -320,6 +338,13 @@ class Journal:
                 _complete_request(request, CommitResult(value, None))
             else:
                 results.append(_Result(request, value, has_drafts))
+
+    def _amend(self, proposal: Proposal) -> None:
+        if self._amendment is not None and not proposal.is_full:
+            proposal.request_mark = proposal.mark()  # The last request's audit entry does not cover the amendment.
+            if self._amendment.decide(proposal):
+                self._in_flight.append(_Result(self._amendment, has_drafts=True))
+                self._amendment = None
 
     def _complete_in_flight(self, offset: int | None) -> None:
         for result in self._in_flight:

@@ -30,7 +30,7 @@ import re
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import groupby
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol, TypeVar
 
 from federation.events.aspects import COMMAND, COMMAND_CANCEL
 from federation.events.identifiers import Aspect, Origin
@@ -52,12 +52,16 @@ COMMAND_PREFIX: Final = "commands/"
 #: Size of the cache of saved rows. It holds the deliveries of about five commands with 10,000 targets each.
 MAX_CACHED_BYTES = 64 * 1024 * 1024
 
+#: Number of groups for which the result of a store read is kept. A command in progress needs two.
+MAX_CACHED_GROUPS = 256
+
 #: Approximate memory usage of a decoded write, in addition to its event.
 WRITE_OVERHEAD_BYTES: Final = 1024
 
 _MAX_TIMESTAMP: Final = 2**64 - 1
 _HOUR_MS: Final = 3_600_000
 
+_T = TypeVar("_T")
 _Values = dict[Aspect, Siblings]
 
 #: See `format_row_key`.
@@ -116,8 +120,11 @@ class CommandTable:
         #: Saved values, least recently used first.
         self._cache: OrderedDict[RowKey, _Values] = OrderedDict()
         self._cached_bytes = 0
-        #: The result of the last miss. All deliveries of a new command lie in one gap, so they need only one read.
-        self._gap: Gap | None = None
+        #: The result of the last miss in each group. All deliveries of a new command lie in one gap, so they need only
+        #: one read. Like `_saved_names`, it is valid until the next save.
+        self._gaps: dict[str, Gap] = {}
+        #: The saved names in the groups that `_list_names` has read.
+        self._saved_names: dict[str, tuple[str, ...]] = {}
 
     def attach(self, store: SavedCommands) -> None:
         """Sets the store that holds the saved rows."""
@@ -129,7 +136,7 @@ class CommandTable:
         for groups in (self._unsaved, self._saving):
             if group in groups and (aspects := groups[group].get(subject)) is not None:
                 return aspects
-        return self._load(format_row_key(group, subject))
+        return self._load(group, subject)
 
     def mutable_aspects(self, domain: str, subject: str) -> _Values:
         """Returns the values of a command or delivery, which the caller may modify until the next `update_indexes`."""
@@ -192,7 +199,7 @@ class CommandTable:
     def _index_progress(self, subject: str) -> None:
         records = {domain: self.get_aspects(domain, subject) for domain in self.find_domains(subject)}
         is_open = self._is_unfinished(subject) or not has_all_targets(records.values())
-        results = [] if is_open else list(self._iter_names(f"results {subject}"))
+        results = [] if is_open else self._list_names(f"results {subject}")
         for domain, record in records.items():
             group = f"open {domain}"
             for position in _list_positions(subject, record):
@@ -207,7 +214,7 @@ class CommandTable:
     def _is_unfinished(self, subject: str, ignored_domain: str = "") -> bool:
         return any(
             domain != ignored_domain and subject in self._load_balances(domain)
-            for domain in self._iter_names(f"domains {subject}")
+            for domain in self._list_names(f"domains {subject}")
         )
 
     def _remove_name(self, group: str, name: str) -> None:
@@ -238,7 +245,7 @@ class CommandTable:
     def find_domains(self, subject: str) -> tuple[str, ...]:
         """Returns the domains that have a command. For a delivery, only its command's domains are considered."""
         if not _is_delivery(subject):
-            return tuple(self._iter_names(f"domains {subject}"))
+            return tuple(self._list_names(f"domains {subject}"))
         domains = self.find_domains(_get_command_subject(subject))
         return tuple(domain for domain in domains if self.get_aspects(domain, subject))
 
@@ -329,6 +336,12 @@ class CommandTable:
         )
         return (name for name, _ in groupby(names) if name not in removed)
 
+    def _list_names(self, group: str) -> list[str]:
+        """Like `_iter_names`, but cached. The group must be small, and its rows must never be removed."""
+        if group not in self._saved_names:
+            _add_bounded(self._saved_names, group, tuple(name for name, _ in self._scan_saved(group)))
+        return sorted({*self._saved_names[group], *self._saving.get(group, ()), *self._unsaved.get(group, ())})
+
     def _scan_saved(self, group: str, start: str = "") -> Iterator[ListedRow]:
         return self._store.scan_commands(group, start) if self._store is not None else iter(())
 
@@ -349,17 +362,18 @@ class CommandTable:
             for name, aspects in rows.items():
                 if aspects:
                     self._add_to_cache(format_row_key(group, name), aspects)
-        self._saving, self._saving_removals, self._gap = {}, {}, None
+        self._saving, self._saving_removals, self._gaps, self._saved_names = {}, {}, {}, {}
 
-    def _load(self, key: RowKey) -> _Values:
+    def _load(self, group: str, name: str) -> _Values:
+        key = format_row_key(group, name)
         if key in self._cache:
             self._cache.move_to_end(key)
             return self._cache[key]
-        if self._store is None or (self._gap is not None and self._gap.covers(key)):
+        if self._store is None or (group in self._gaps and self._gaps[group].covers(key)):
             return {}
         loaded = self._store.load_command(key)
         if isinstance(loaded, Gap):
-            self._gap = loaded
+            _add_bounded(self._gaps, group, loaded)
             return {}
         self._add_to_cache(key, loaded)
         return loaded
@@ -374,6 +388,13 @@ class CommandTable:
 def format_row_key(group: str, name: str = "") -> RowKey:
     """Returns a row's key. The length prefix keeps groups apart, whichever names a peer chooses."""
     return f"{len(group)} {group} {name}"
+
+
+def _add_bounded(cache: dict[str, _T], group: str, value: _T) -> None:
+    """Caches a fact about a group, and evicts the oldest entry beyond `MAX_CACHED_GROUPS`."""
+    cache[group] = value
+    if len(cache) > MAX_CACHED_GROUPS:
+        del cache[next(iter(cache))]
 
 
 def _format_numbered(number: int, name: str = "") -> str:

@@ -165,8 +165,12 @@ class Proposal:
     @property
     def is_empty(self) -> bool:
         """Whether the proposal has nothing to commit."""
-        has_batches = self._drafts or self._received_batches or self._rejected_batches
-        return not (has_batches or self.repair.ByteSize()) and self._holds is None
+        return not self._drafts and self.is_local
+
+    @property
+    def is_local(self) -> bool:
+        """Whether the proposal has nothing but local writes, so that `list_written_keys` covers all of its effects."""
+        return not (self._received_batches or self._rejected_batches or self.repair.ByteSize()) and self._holds is None
 
     @property
     def holds(self) -> BacklogHolds:

@@ -140,11 +140,12 @@ class CommandService(ServicePart):
                 audit_override(context, caller, records, subject, request.override_constraints)
 
         def fill_reply(current_records: StateView, reply: command_pb2.IssueCommandResponse) -> None:
-            reply.command.CopyFrom(_require_command(current_records, command_id, records, is_visible))
-            _set_connected_expire_time(reply.command, current_records, is_visible, records)
+            can_read = functools.cache(is_visible)
+            reply.command.CopyFrom(_require_command(current_records, command_id, records, can_read))
+            _set_connected_expire_time(reply.command, current_records, can_read, records)
             reply.held_changes.extend(held_changes)
-            if existing_targets:
-                self._add_waits(reply.command, is_visible)
+            if existing_targets or reply.command.deliveries.pending < reply.command.target_count:
+                self._add_waits(reply.command, can_read)
             else:
                 for domain, nodes in nodes_by_domain.items():
                     expire_ms = records[domain].expire_time.ToMilliseconds()

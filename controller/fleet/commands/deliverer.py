@@ -18,7 +18,7 @@ from __future__ import annotations
 import enum
 import heapq
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -343,6 +343,26 @@ class Deliverer:
     def mark_committed(self) -> None:
         """Marks all emitted records as committed. Subsequent inputs must reflect those records."""
         self._finished_deliveries.clear()
+
+    def retract(self, commands: Collection[CommandKey], effects: Iterable[Effect]) -> list[Effect]:
+        """Forgets new commands whose commit has failed, and returns the effects that do not depend on them.
+
+        `effects` are all effects since the commands were seen, of which none may have been performed.
+        """
+        for command in commands:
+            for open_delivery in list(self._by_command.get(command, {}).values()):
+                self._untrack(open_delivery.delivery.target)
+                self._enqueue(open_delivery.delivery.target.node)
+        remaining: list[Effect] = []
+        for effect in effects:
+            target = effect.delivery.target if isinstance(effect, RecordDelivery) else effect.target
+            if isinstance(effect, SendCancel) and effect.cause is CancelCause.OTHERS_WAITING:
+                # The node's next turn repeats the announcement if a change still waits.
+                self._open_deliveries[target].last_cancel = None
+                self._window.enqueue(target)
+            elif target[:2] not in commands:
+                remaining.append(effect)
+        return remaining
 
     def open_count(self) -> int:
         """Returns the number of deliveries that are not terminal."""

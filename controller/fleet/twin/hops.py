@@ -46,6 +46,8 @@ def hops_between(table: AuthorityTable, own_domain: str, domain: str) -> list[Ho
 
     The list is empty if the domains share a controller or the route is unknown.
     """
+    if domain == own_domain:
+        return []
     own_chain, target_chain = get_controller_chain(table, own_domain), get_controller_chain(table, domain)
     common_length = 0
     for own_entry, target_entry in zip(own_chain, target_chain, strict=False):
