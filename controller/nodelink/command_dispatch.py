@@ -517,8 +517,7 @@ def _find_lone_commands(proposal: Proposal, domains: frozenset[str]) -> dict[Key
             continue
         if key.aspect != COMMAND or proposal.state.siblings(key):
             return {}
-        if key.domain in domains:
-            [write] = proposal.siblings(key)
+        if key.domain in domains and (write := proposal.winner(key)):
             hlcs[key] = write.hlc
             target_count += len(write.unchecked_body().nodes)
     return hlcs if proposal.is_local and target_count <= MAX_DRAFTED_TARGETS else {}

@@ -133,9 +133,10 @@ class CommandTable:
     def get_aspects(self, domain: str, subject: str) -> _Values:
         """Returns the values of a command or delivery, which are empty if it is unknown. Do not modify the result."""
         group = _get_group(domain, subject)
-        for groups in (self._unsaved, self._saving):
-            if group in groups and (aspects := groups[group].get(subject)) is not None:
-                return aspects
+        if (aspects := self._unsaved.get(group, {}).get(subject)) is not None:
+            return aspects
+        if (aspects := self._saving.get(group, {}).get(subject)) is not None:
+            return aspects
         return self._load(group, subject)
 
     def mutable_aspects(self, domain: str, subject: str) -> _Values:
@@ -161,7 +162,7 @@ class CommandTable:
                 was_unfinished = command in self._load_balances(domain)
                 self._index_delivery(domain, subject, before, after)
                 stays_open = was_unfinished and command in self._load_balances(domain)
-                if not stays_open and not self._is_unfinished(command, ignored_domain=domain):
+                if not stays_open and not self._is_unfinished_elsewhere(command, domain):
                     to_recheck.add(command)
             else:
                 self._index_command(domain, subject, before, after)
@@ -198,7 +199,8 @@ class CommandTable:
 
     def _index_progress(self, subject: str) -> None:
         records = {domain: self.get_aspects(domain, subject) for domain in self.find_domains(subject)}
-        is_open = self._is_unfinished(subject) or not has_all_targets(records.values())
+        is_unfinished = any(subject in self._load_balances(domain) for domain in records)
+        is_open = is_unfinished or not has_all_targets(records.values())
         results = [] if is_open else self._list_names(f"results {subject}")
         for domain, record in records.items():
             group = f"open {domain}"
@@ -211,7 +213,7 @@ class CommandTable:
                 for state in results:
                     self._add_name(f"finished {domain} {state}", position)
 
-    def _is_unfinished(self, subject: str, ignored_domain: str = "") -> bool:
+    def _is_unfinished_elsewhere(self, subject: str, ignored_domain: str) -> bool:
         return any(
             domain != ignored_domain and subject in self._load_balances(domain)
             for domain in self._list_names(f"domains {subject}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from typing import NamedTuple
 
 import numpy as np
@@ -16,6 +17,7 @@ from controller.fleet.twin.hops import estimate_unscheduled_delay_ms
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
+from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import LINK_STATE
 from souverix.formatting import format_exact_duration, format_whole_duration
 from souverix.v1 import command_pb2
@@ -44,11 +46,19 @@ class DeliveryForecaster:
     """Predicts delivery times from the known connection schedules of controllers and nodes."""
 
     def __init__(self, replica: Replica, issue_ms: int) -> None:
+        self._replica = replica
         self._state = replica.state
         self._issue_ms = issue_ms
-        self._freshness: Freshness = get_current_freshness(replica)
         # The forecast needs the last known connectivity modes, so no domain is marked as unreachable.
-        self._snapshot = Snapshot(replica.nodes.columns, self._freshness.now_ms, {})
+        self._snapshot = Snapshot(replica.nodes.columns, wall_clock_ms(), {})
+
+    @cached_property
+    def _freshness(self) -> Freshness:
+        """The state of the controller links, which a command to this controller's own nodes rarely needs."""
+        return get_current_freshness(self._replica)
+
+    def _is_remote(self, domain: str) -> bool:
+        return bool(self._replica.routes[domain].hops)
 
     def latest_delivery_ms(self, domain: str, nodes: Sequence[str], semantics: int) -> int:
         """Returns the latest expected delivery time to `nodes`, in milliseconds since the epoch.
@@ -64,7 +74,7 @@ class DeliveryForecaster:
             for arrival in self._predict_arrivals(domain, nodes)
             if arrival.time_ms - self._issue_ms <= max_wait_ms
         ]
-        due_ms = self._freshness.unscheduled_sync_due_ms(domain)
+        due_ms = self._freshness.unscheduled_sync_due_ms(domain) if self._is_remote(domain) else None
         if due_ms is not None and due_ms - self._issue_ms <= max_wait_ms:
             allowance_ms = estimate_unscheduled_delay_ms(self._state.authority, self._freshness.own_domain, domain)
             times_ms.append(due_ms - allowance_ms)
@@ -138,7 +148,8 @@ class DeliveryForecaster:
 
         All other nodes receive the command either immediately or at an unpredictable time.
         """
-        schedules, time_ms = self._freshness.schedules(domain), self._issue_ms
+        schedules = self._freshness.schedules(domain) if self._is_remote(domain) else ()
+        time_ms = self._issue_ms
         for schedule in schedules:
             time_ms = schedule.first_after(time_ms)
         ids, unscheduled_count = self._snapshot.columns.ids, len(nodes)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Collection, Iterator, Mapping
 from copy import deepcopy
+from functools import cached_property
 from typing import NamedTuple
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
@@ -93,10 +94,13 @@ class DesiredStates:
 
     def __init__(self, state_view: StateView) -> None:
         self._state_view = state_view
-        #: Evaluated at time 0, so an expired verification result stays valid until the artifact is verified again.
-        self._supply_policy = SupplyPolicyEvaluator(state_view, 0)
         self._domains: dict[str, _DomainCache] = {}
         self._upcoming: dict[bytes, bytes] = {}
+
+    @cached_property
+    def _supply_policy(self) -> SupplyPolicyEvaluator:
+        """Evaluated at time 0, so an expired verification result stays valid until the artifact is verified again."""
+        return SupplyPolicyEvaluator(self._state_view, 0)
 
     def resolve_spec(self, domain: str, node: str) -> action_pb2.ResolvedConfig:
         """Returns a node's whole assigned spec with its releases. The result is empty if the spec is unknown."""

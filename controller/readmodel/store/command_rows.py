@@ -56,6 +56,8 @@ class StoredCommandRows:
         self._connections = connections
         self._pack = Compression().pack
         self._unpack = Compression().unpack
+        #: Most rows are index rows, which have no value.
+        self._packed_empty = self._pack(pack_aspects({}))
 
     def load(self, key: RowKey) -> bytes | Gap:
         """Returns a row's serialized aspects, or the gap around `key` if the row is absent. Raises `CorruptStore`."""
@@ -107,7 +109,7 @@ class StoredCommandRows:
     def _encode(self, key: RowKey, number: int | None, aspects: Aspects) -> tuple[object, ...]:
         encoded = b"" if number is None else number.to_bytes(8)  # SQLite's integers are signed.
         key_checksum = crc32(encoded, checksums.name_seed(key))
-        packed = self._pack(pack_aspects(aspects))
+        packed = self._pack(pack_aspects(aspects)) if aspects else self._packed_empty
         return key, encoded, key_checksum, crc32(packed, key_checksum), packed
 
     def scrub(self) -> Iterator[bool]:

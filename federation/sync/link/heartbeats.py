@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from operator import itemgetter
 
 from federation.events.clock import hlc_to_ms
 from federation.sync.link.transport import Transport
@@ -47,10 +48,10 @@ class PeerClock:
         """
         if not self._ranges_ms:
             return None
-        earliest_ms = now_ms + max(low for low, _ in self._ranges_ms)
+        earliest_ms = now_ms + max(self._ranges_ms)[0]
         if own_ms <= earliest_ms:
             return earliest_ms
-        latest_ms = now_ms + min(high for _, high in self._ranges_ms)
+        latest_ms = now_ms + min(self._ranges_ms, key=itemgetter(1))[1]
         return min(own_ms, int(latest_ms)) if latest_ms < math.inf else None
 
 
