@@ -251,10 +251,11 @@ class Dispatcher:
     def _start_round_on_draft(self, journal: Journal, deliverer: Deliverer, proposal: Proposal) -> bool:
         """Runs a round for a proposal's commands, and adds its first records. Returns False if the commands must wait.
 
-        They wait for any input that has arrived before them, such as an older command or a closed link.
+        They wait for any input that has arrived before them, such as an older command or a closed link, and while a
+        restored log may still recover lost events.
         """
         hlcs = _find_lone_commands(proposal, self._domains)
-        if not hlcs or self._wake_event.is_set() or self._has_recovered != self._clock.has_recovered():
+        if not hlcs or self._wake_event.is_set() or not (self._has_recovered and self._clock.has_recovered()):
             return False
         commands = (self._load_command(proposal, *_get_command_key(key), journal, {}) for key in hlcs)
         self._start_round(deliverer, filter(None, commands))

@@ -187,7 +187,8 @@ class Journal:
 
         `amend` is called after the last request of each batch, so the drafts that it sees are final, and its events are
         committed if and only if they are. It returns False to leave a commit unchanged, or True to join it. The future
-        then resolves like `submit`. `amend` must not raise, and may add at most `MAX_PROPOSED_BYTES - FULL_BYTES`.
+        then resolves like `submit`. `amend` must not raise. It is not called for a full proposal, so there is room for
+        one submission (see `split_submissions`).
         """
         request = self._amendment = _Request(amend, self._loop.create_future())
         try:

@@ -356,11 +356,13 @@ class Deliverer:
         remaining: list[Effect] = []
         for effect in effects:
             target = effect.delivery.target if isinstance(effect, RecordDelivery) else effect.target
+            if target[:2] in commands:
+                continue
             if isinstance(effect, SendCancel) and effect.cause is CancelCause.OTHERS_WAITING:
                 # The node's next turn repeats the announcement if a change still waits.
                 self._open_deliveries[target].last_cancel = None
                 self._window.enqueue(target)
-            elif target[:2] not in commands:
+            else:
                 remaining.append(effect)
         return remaining
 

@@ -42,8 +42,9 @@ REJECTED = command_pb2.DELIVERY_STATE_REJECTED
 async def test_a_command_reaches_the_node_and_its_result_comes_back(controller: Controller) -> None:
     agent = ScriptedAgent(controller)
     await agent.handshake()
+    await controller.clock.advance(seconds=1)
     command = await issue_command(controller, "n1", reason="to see it work")
-    assert command.deliveries == command_pb2.DeliveryCounts(pending=1)
+    assert command.deliveries == command_pb2.DeliveryCounts(dispatched=1)
     frame = await agent.receive("command")
     assert (frame.command.command_id, frame.command.attempt) == (command.id, 1)
     assert frame.command.action.ping.payload == "hello"

@@ -269,6 +269,37 @@ async def test_rejection_based_on_drafts_waits_for_their_commit(bench: JournalHa
         await bench.journal.submit(create)
 
 
+async def test_an_amendment_joins_one_commit_that_it_accepts(bench: JournalHarness) -> None:
+    def amend(proposal: Proposal) -> bool:
+        return proposal.winner(policy_key(2)) is not None and bool(put(proposal, 9))
+
+    with bench.journal.amending(amend) as outcome:
+        for number in (1, 2, 3):
+            await bench.write(number)
+        assert (await outcome).offset == 1
+
+    assert [len(applied.keys) for applied, _, _ in bench.applied] == [1, 2, 1]
+
+
+async def test_an_amendment_fails_with_its_commit(bench: JournalHarness) -> None:
+    bench.log.failures.append((LogUnavailable("etcd is away"), CommitStored.NOT_WRITTEN))
+    with bench.journal.amending(lambda proposal: bool(put(proposal, 9))) as outcome:
+        results = await gather_results(asyncio.ensure_future(bench.write(1)), outcome)
+        await bench.write(2)
+
+    assert [type(r) for r in results] == [LogUnavailable] * 2
+    assert bench.version(9) is None
+
+
+async def test_empty_and_full_commits_are_not_amended(bench: JournalHarness) -> None:
+    with bench.journal.amending(lambda proposal: bool(put(proposal, 9))):
+        await bench.journal.submit(lambda _: None)
+        await bench.journal.submit(lambda proposal: (put(proposal, 1), proposal.close()))
+    await bench.write(2)
+
+    assert bench.version(9) is None
+
+
 async def test_failed_append_drops_its_drafts_and_the_journal_continues(bench: JournalHarness) -> None:
     bench.log.failures.append((LogUnavailable("etcd is away"), CommitStored.NOT_WRITTEN))
     results = await gather_results(*(asyncio.ensure_future(bench.write(n)) for n in (1, 2)))

@@ -303,6 +303,39 @@ def test_the_node_learns_once_that_a_change_waits_for_the_restart_of_a_job() -> 
     assert cancels(core.step(CancelSeen("zone", "c1"), NOW_MS)) == [(CancelCause.REQUESTED, False)]
 
 
+def test_a_retracted_command_frees_its_lane_and_can_be_issued_again() -> None:
+    core = deliverer()
+    core.step(link_opened("n1", "zone"), NOW_MS)
+    effects = core.step(numbered(1), NOW_MS) + core.step(numbered(2), NOW_MS)
+
+    remaining = core.retract({("zone", "c1")}, effects)
+
+    assert (sent_ids(remaining), states(remaining)) == ([], [("n1", S.PENDING, "WAITS_FOR_EARLIER_COMMANDS")])
+    assert sent_ids(core.tick(NOW_MS)) == ["c2"]
+    assert sent_commands(core.step(numbered(1, DIAGNOSTIC), NOW_MS)) == [("n1", "c1", 1)]
+
+
+def test_an_older_command_is_still_sent_if_its_turn_came_with_a_retracted_one() -> None:
+    is_open = False
+    core = TickingDeliverer(TOKEN, None, lambda: 0.5, may_change=lambda *_: is_open)
+    core.step(link_opened("n1", "zone"), NOW_MS)
+    core.step(numbered(1), NOW_MS)
+    is_open = True
+
+    remaining = core.retract({("zone", "c2")}, core.step(numbered(2), NOW_MS))
+
+    assert (sent_ids(remaining), states(remaining)) == (["c1"], [("n1", S.DISPATCHED, "")])
+    assert core.open_count() == 1
+
+
+def test_a_retracted_change_is_not_announced_to_the_restart_of_a_job() -> None:
+    core = deliverer()
+    core.step(link_opened("n1", "zone"), NOW_MS)
+    core.step(numbered(1, RESTART, job="jobs/j"), NOW_MS)
+    assert core.retract({("zone", "c2")}, core.step(numbered(2), NOW_MS)) + core.tick(NOW_MS) == []
+    assert cancels(core.step(numbered(3), NOW_MS)) == [(CancelCause.OTHERS_WAITING, False)]
+
+
 def test_an_interrupted_command_is_resent_only_when_it_may_start() -> None:
     is_open, rejection = True, ""
     core = TickingDeliverer(TOKEN, None, lambda: 0.5, lambda *_: rejection, may_change=lambda *_: is_open)

@@ -9,6 +9,7 @@ from contextlib import closing, suppress
 from functools import partial
 from itertools import product
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import example, given
@@ -139,6 +140,36 @@ async def test_deliveries_of_a_new_command_need_one_read(
     opened.follow()
 
     assert len(reads) == 1
+
+
+async def test_a_command_reads_each_of_its_groups_once(
+    opened: StoredState, log: MemoryLog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write(log, *SUBJECTS)
+    opened.follow()
+    await wait_until_saved(opened)
+    reads = Mock(wraps=opened.store)
+    monkeypatch.setattr(opened.state.table.commands, "_store", reads)
+
+    for subject in ("commands/b2/n1", "commands/b2", "commands/b2/n2"):
+        write(log, subject)
+        opened.follow()
+        build_command_view(opened.state, "b2")
+
+    assert reads.load_command.call_count == 2
+    scanned = [call.args[0] for call in reads.scan_commands.call_args_list]
+    assert scanned == ["domains commands/b2", "results commands/b2"]
+
+
+async def test_only_the_latest_reads_are_kept(opened: StoredState, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("federation.state.commands.MAX_CACHED_GROUPS", 2)
+    reads = Mock(wraps=opened.store)
+    monkeypatch.setattr(opened.state.table.commands, "_store", reads)
+
+    for name in "abcbca":
+        assert opened.state.table.commands.find_domains(f"commands/{name}") == ()
+
+    assert [call.args[0][-1] for call in reads.scan_commands.call_args_list] == list("abca")
 
 
 @pytest.mark.parametrize("first_byte", [b"0", b"z"])
