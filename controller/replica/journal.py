@@ -342,7 +342,7 @@ class Journal:
 
     def _amend(self, proposal: Proposal) -> None:
         if self._amendment is not None and not proposal.is_full:
-            proposal.request_mark = proposal.mark()  # The last request's audit entry does not cover the amendment.
+            proposal.request_mark = None  # No audit entry covers the amendment.
             if self._amendment.decide(proposal):
                 self._in_flight.append(_Result(self._amendment, has_drafts=True))
                 self._amendment = None

@@ -12,6 +12,7 @@ from controller.eventlog.errors import Fenced, LogError, LogUnavailable, Outcome
 from controller.fleet.state_view import timestamp
 from federation.events.aspects import DOMAIN_SPEC
 from federation.events.identifiers import Key
+from federation.state.backlog_holds import BacklogHold
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
 from souverix.internal.v1 import event_pb2
@@ -226,6 +227,23 @@ async def test_a_freeze_in_the_same_commit_holds_the_command(
 
     assert await describe_commits(controller, offset) == [["command"], ["PENDING"]]
     assert await receive_commands(agent) == []
+
+
+async def test_a_command_is_not_decided_before_the_sync_state_in_its_commit_is_applied(
+    controller: Controller, agent: ScriptedAgent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hold = BacklogHold("link", 1, {})
+    offset = controller.state.next_offset
+
+    await run_in_one_batch(
+        controller,
+        monkeypatch,
+        issue_command(controller, "n1"),
+        controller.submit(lambda proposal: proposal.set_holds((hold,))),
+    )
+
+    assert await describe_commits(controller, offset) == [["command"], ["DISPATCHED"]]
+    assert len(await receive_commands(agent)) == 1
 
 
 async def test_a_command_waits_for_the_inputs_that_arrived_before_it(
