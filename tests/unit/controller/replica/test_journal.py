@@ -292,9 +292,13 @@ async def test_an_amendment_fails_with_its_commit(bench: JournalHarness) -> None
 
 
 async def test_empty_and_full_commits_are_not_amended(bench: JournalHarness) -> None:
+    def put_and_close(proposal: Proposal) -> None:
+        put(proposal, 1)
+        proposal.close()
+
     with bench.journal.amending(lambda proposal: bool(put(proposal, 9))):
         await bench.journal.submit(lambda _: None)
-        await bench.journal.submit(lambda proposal: (put(proposal, 1), proposal.close()))
+        await bench.journal.submit(put_and_close)
     await bench.write(2)
 
     assert bench.version(9) is None
