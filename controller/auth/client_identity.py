@@ -32,7 +32,7 @@ from controller.fleet.state_view import StateView
 from controller.fleet.trust import WithdrawnCa, has_rotated, read_domain_trust, read_root_trust, resolve_issuer_chain
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import CERTIFICATE_AUTHORITY, RETIREMENT, REVOCATION, STREAM_REVOKED, TPM_BINDING
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, listens_to
 from federation.state.lockout import lockout_message
 from federation.state.retirement import retirement_message
 from federation.state.state import FederationState
@@ -490,6 +490,7 @@ class CertificateAuthenticator:
         self._ca_chains.clear()
         self._recheck_calls()
 
+    @listens_to(CERTIFICATE_AUTHORITY, REVOCATION, RETIREMENT, STREAM_REVOKED, TPM_BINDING)
     def on_commit(self, applied_commit: AppliedCommit) -> None:
         """Rechecks the active RPCs whose credentials a commit may have invalidated."""
         if domains := {key.domain for key in applied_commit.select_keys(CERTIFICATE_AUTHORITY)}:

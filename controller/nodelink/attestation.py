@@ -47,8 +47,7 @@ from federation.events.aspects import (
     SUPPLY_POLICY,
 )
 from federation.events.chain import Verifier
-from federation.events.identifiers import Aspect
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, Topic, listens_to
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import DIGEST_BYTES, Attester
@@ -163,6 +162,7 @@ class AttestationScheduler:
         except TimeoutError:
             return
 
+    @listens_to(Topic.AUTHORITY_CHANGES, ATTESTATION_TRIGGER, ATTESTATION_POLICY, SUPPLY_POLICY, "artifacts/")
     def _on_commit(self, applied_commit: AppliedCommit) -> None:
         """Schedules challenges after a commit that changes the attestation requirements or requests an attestation."""
         for key in applied_commit.select_keys(ATTESTATION_TRIGGER):
@@ -185,12 +185,9 @@ class AttestationScheduler:
 
     def _affects_boot_programs(self, applied_commit: AppliedCommit) -> bool:
         """Returns whether a commit may change which kernels and boot loaders belong to verified releases."""
-        aspects: tuple[Aspect, ...] = (ARTIFACT, ARTIFACT_VERDICT, EXISTENCE)
         specs = (
             ARTIFACT.read(self._replica.state, key.domain, key.subject)
-            for aspect in aspects
-            for key in applied_commit.select_keys(aspect)
-            if key.subject.startswith("artifacts/")
+            for key in applied_commit.select_resources("artifacts/", ARTIFACT, ARTIFACT_VERDICT, EXISTENCE)
         )
         return bool(applied_commit.select_keys(SUPPLY_POLICY)) or any(
             spec.measurements.kernels or spec.measurements.boot_loaders for spec in specs if spec

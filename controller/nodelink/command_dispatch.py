@@ -76,7 +76,7 @@ from federation.events.clock import MAX_AHEAD_MS
 from federation.events.codec import Write
 from federation.events.identifiers import Key
 from federation.events.incarnations import FIRST_INCARNATION
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, Topic, listens_to
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
@@ -243,6 +243,7 @@ class Dispatcher:
         deliverer.mark_committed()
         return deliverer
 
+    @listens_to(Topic.AUTHORITY_CHANGES, Topic.HOLD_CHANGES, COMMAND, COMMAND_CANCEL, DELIVERY, BACKLOG_LIFT)
     def _on_commit(self, applied_commit: AppliedCommit) -> None:
         """Queues a commit's commands and cancellations, and requests a rebuild if the served domains have changed."""
         if applied_commit.authority_changed:

@@ -41,7 +41,7 @@ from federation.errors import SigningKeyNotActive
 from federation.events.aspects import LINK_STATE, PLACEMENT
 from federation.events.identifiers import Key
 from federation.events.invalid_values import remove_invalid
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, Topic, listens_to
 from federation.state.scan import StateScan
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2
@@ -176,6 +176,7 @@ class ConnectivityRecorder:
                 self._enqueue(change)
             await asyncio.sleep(SWEEP_PAUSE_S)
 
+    @listens_to(Topic.AUTHORITY_CHANGES, LINK_STATE, PLACEMENT)
     def _on_commit(self, applied: AppliedCommit) -> None:
         if applied.authority_changed:
             self._has_tree_changed = True

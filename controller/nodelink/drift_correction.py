@@ -193,11 +193,7 @@ class DriftCorrector:
                 link.awaits_desired_state = True
                 self._nodes.add(link.node)
         changed_domains = {key.domain for key in applied_commit.select_keys(*_DOMAIN_ASPECTS)}
-        changed_domains |= {
-            existence_key.domain
-            for existence_key in applied_commit.select_keys(EXISTENCE)
-            if existence_key.subject.startswith(_DELETABLE_PREFIXES)
-        }
+        changed_domains |= {key.domain for key in applied_commit.select_resources(_DELETABLE_PREFIXES, EXISTENCE)}
         if changed_domains:
             self._desired_states = DesiredStates(self._replica.state)
             self._changed_domains |= changed_domains

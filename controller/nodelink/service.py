@@ -21,7 +21,7 @@ from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.scheduling.sliced_scan import SlicedScan
 from federation.events.aspects import EXISTENCE, LIFECYCLE, PLACEMENT, TPM_BINDING
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, Topic, listens_to
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 
 Request = nodelink_pb2.ConnectRequest
@@ -102,6 +102,7 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
         if authenticator and client and (cause := authenticator.rejection_reason(client)):
             _close_for_invalid_certificate(link, cause)
 
+    @listens_to(Topic.AUTHORITY_CHANGES, TPM_BINDING, PLACEMENT, EXISTENCE, LIFECYCLE)
     def _on_commit(self, applied_commit: AppliedCommit) -> None:
         """Closes the links of nodes that a commit has moved, deleted, re-keyed or assigned to another controller."""
         for binding in applied_commit.select_keys(TPM_BINDING):

@@ -8,7 +8,7 @@ from controller.fleet.graph.edges import RELATIONSHIPS, DeclaredEdges, get_decla
 from controller.fleet.state_view import get_resource_name
 from controller.readmodel.changes import Changes
 from federation.events.aspects import RETIREMENT
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, Topic, listens_to
 from federation.state.state import FederationState
 
 _PREFIX = f"{RELATIONSHIPS}/"
@@ -34,6 +34,7 @@ class GraphIndex:
         self._changed_subjects.clear()
         return self._edges
 
+    @listens_to(RETIREMENT, Topic.NON_NODE_KEYS)
     def _on_commit(self, applied_commit: AppliedCommit) -> None:
         if applied_commit.select_keys(RETIREMENT):
             self._edges = None

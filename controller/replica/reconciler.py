@@ -24,7 +24,7 @@ from controller.replica.replica import Replica
 from controller.replica.retrying_commits import commit
 from controller.scheduling.work_queue import WorkQueue
 from controller.telemetry import catalogue
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, listens_to
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2
 
@@ -69,8 +69,12 @@ class Reconciler(ABC, Generic[K]):
     def enqueue_initial(self) -> None:
         """Enqueues the initial keys when this replica becomes the leader."""
 
+    @listens_to()
     def on_commit(self, applied_commit: AppliedCommit) -> None:
-        """Enqueues the keys affected by a commit. Runs synchronously on the commit path, so it must be fast."""
+        """Enqueues the keys affected by a commit. Runs synchronously on the commit path, so it must be fast.
+
+        Decorate an override with `listens_to`, unless it needs every commit.
+        """
 
     @abstractmethod
     async def reconcile(self, key: K) -> ReconcileResult:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.readmodel.changes import Changes
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, Topic, listens_to
 from federation.state.state import FederationState
 from souverix.files import write_durably
 from souverix.settings.stored import select_known_fields
@@ -91,9 +91,9 @@ class PositionRecorder:
         await self.replayed()
         saved_position, changed = None, asyncio.Event()
 
-        def on_commit(applied: AppliedCommit) -> None:
-            if applied.authority_changed:
-                changed.set()
+        @listens_to(Topic.AUTHORITY_CHANGES)
+        def on_commit(_: AppliedCommit) -> None:
+            changed.set()
 
         with self.changes.listen(on_commit):
             while True:

@@ -32,7 +32,7 @@ from controller.sync.pending_grants import (
 from controller.sync.strategy import EffectiveSyncStrategy, get_effective_sync_strategy
 from federation.events.aspects import STREAM_REVOKED
 from federation.events.identifiers import Lane
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, Topic, listens_to
 from federation.state.name_collisions import is_declined
 from federation.sync.backoff import Backoff
 from federation.sync.effects import Close
@@ -135,12 +135,10 @@ class ParentDialer:
             self._replica.state, self._replica.config.controller.domain, self._parent.controller
         )
 
-    def _update_strategy(self, applied_commit: AppliedCommit) -> None:
+    @listens_to(Topic.AUTHORITY_CHANGES)
+    def _update_strategy(self, _: AppliedCommit) -> None:
         """Interrupts the current wait when the sync strategy changes, for example through a bundle import."""
-        if (
-            applied_commit.authority_changed
-            and (strategy := get_effective_sync_strategy(self._replica)) != self._strategy
-        ):
+        if (strategy := get_effective_sync_strategy(self._replica)) != self._strategy:
             self._strategy = strategy
             self._strategy_changed.set()
             if strategy.mode != authority_pb2.SYNC_MODE_MANUAL:
@@ -274,6 +272,7 @@ class ParentDialer:
             tls = build_parent_tls(self._replica, credentials)
             proofs = create_proof(signer, fingerprint(credentials.leaf))
 
+        @listens_to(Topic.AUTHORITY_CHANGES, STREAM_REVOKED)
         def close_if_outdated(applied_commit: AppliedCommit) -> None:
             # The first session of a domain delivers the record that contains its sync strategy.
             if applied_commit.authority_changed and get_effective_sync_strategy(self._replica) != strategy:

@@ -10,7 +10,7 @@ from functools import cache
 from controller.fleet.commands.delivery import TERMINAL_STATES, DeliveryTarget
 from controller.fleet.commands.messages import get_command_subject
 from federation.events.aspects import COMMAND, DELIVERY
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, listens_to
 from federation.state.state import FederationState
 from souverix.agent.v1 import nodelink_pb2
 from souverix.telemetry.context import parse
@@ -37,6 +37,7 @@ class CommandTraces:
         extra_attributes = {"souverix.delivery.state": _TERMINAL_STATE_NAMES.get(result.state, str(result.state))}
         self._record("command.answer", "CONSUMER", target, result.traceparent, extra_attributes)
 
+    @listens_to(DELIVERY)
     def on_commit(self, applied_commit: AppliedCommit) -> None:
         """Records a commit's final delivery states for commands that this controller issued."""
         # A command lists all its nodes and can be large, so decode it only once per commit.

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import enum
 from collections import defaultdict, deque
 from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple, overload
+from itertools import chain
+from typing import Any, NamedTuple, TypeVar, overload
 
 from federation.errors import CorruptStore
 from federation.events.aspects import DECLARED
@@ -60,6 +62,42 @@ class RecentAudits(deque[AuditItem]):
 as_audit_item: Callable[[tuple[Any, ...]], AuditItem] = partial(tuple.__new__, AuditItem)
 
 
+class Topic(enum.StrEnum):
+    """The changes that a listener can declare with `listens_to`, besides aspects and collections."""
+
+    #: `AppliedCommit.authority_changed` and `AppliedCommit.authority_domains`.
+    AUTHORITY_CHANGES = "authority changes"
+    #: `AppliedCommit.holds_changed`.
+    HOLD_CHANGES = "hold changes"
+    #: `AppliedCommit.non_node_keys`.
+    NON_NODE_KEYS = "non-node keys"
+
+
+_Listener = TypeVar("_Listener", bound=Callable[..., Any])
+
+
+def listens_to(*topics: str) -> Callable[[_Listener], _Listener]:
+    """Declares that a commit listener is only called for commits that have one of `topics`.
+
+    A listener without a declaration is called for every commit. Leave it out if the listener reads anything that no
+    topic covers, such as a commit's streams, or if it checks the state regardless of what the commit has changed.
+
+    Args:
+        topics: Aspects, members of `Topic`, and the prefixes of collections other than nodes, such as "artifacts/".
+    """
+
+    def declare(listener: _Listener) -> _Listener:
+        vars(listener)["topics"] = frozenset(topics)
+        return listener
+
+    return declare
+
+
+def get_declared_topics(listener: Callable[..., Any]) -> frozenset[str] | None:
+    """Returns the topics that a listener has declared with `listens_to`, or None if it needs every commit."""
+    return getattr(listener, "topics", None)
+
+
 class _KeyGroups(NamedTuple):
     by_aspect: dict[Aspect, list[Key]]
     #: Node subjects, by aspect.
@@ -102,34 +140,49 @@ class AppliedCommit:
 
     def select_keys(self, *aspects: Aspect) -> list[Key]:
         """Returns the changed keys that have one of the given aspects."""
-        by_aspect = self._group_keys().by_aspect
-        return [key for aspect in aspects for key in by_aspect.get(aspect, ())]
+        by_aspect = (self._groups or self._group_keys()).by_aspect
+        return list(chain.from_iterable(filter(None, map(by_aspect.get, aspects))))
+
+    def select_resources(self, collections: str | tuple[str, ...], *aspects: Aspect) -> list[Key]:
+        """Returns the changed keys that have one of `aspects`, in non-node collections such as "artifacts/"."""
+        return [key for key in self.non_node_keys() if key.aspect in aspects and key.subject.startswith(collections)]
+
+    def list_topics(self) -> frozenset[str]:
+        """Returns the topics of the commit. See `listens_to`."""
+        by_aspect, _, others = self._groups or self._group_keys()
+        topics: set[str] = set(by_aspect)
+        if others:
+            topics.update((Topic.NON_NODE_KEYS, *(key.subject.partition("/")[0] + "/" for key in others)))
+        if self.authority_changed:
+            topics.add(Topic.AUTHORITY_CHANGES)
+        if self.holds_changed:
+            topics.add(Topic.HOLD_CHANGES)
+        return frozenset(topics)
 
     def nodes(self, without: Container[Aspect] = ()) -> list[str]:
         """Returns the names of the changed nodes, possibly with duplicates. Ignores the event types in `without`."""
         node_subjects: list[str] = []
-        for aspect, subjects in self._group_keys().nodes.items():
+        for aspect, subjects in (self._groups or self._group_keys()).nodes.items():
             if aspect not in without:
                 node_subjects += subjects
         return node_subjects
 
     def find_changed_nodes(self, aspect: Aspect) -> list[str]:
         """Returns the names of the nodes for which `aspect` changed. Do not modify the result."""
-        return self._group_keys().nodes.get(aspect, [])
+        return (self._groups or self._group_keys()).nodes.get(aspect, [])
 
     def non_node_keys(self) -> list[Key]:
         """Returns the changed keys whose subject is not a node. Do not modify the result."""
-        return self._group_keys().others
+        return (self._groups or self._group_keys()).others
 
     def _group_keys(self) -> _KeyGroups:
         """Groups the keys by aspect, caching the result for all subscribers. Large commits are mostly node keys."""
-        if self._groups is None:
-            by_aspect, nodes, others = self._groups = _KeyGroups(defaultdict(list), defaultdict(list), [])
-            for key in self.keys:
-                _, subject, aspect = key
-                by_aspect[aspect].append(key)
-                if subject[:6] == "nodes/":
-                    nodes[aspect].append(subject)
-                else:
-                    others.append(key)
+        by_aspect, nodes, others = self._groups = _KeyGroups(defaultdict(list), defaultdict(list), [])
+        for key in self.keys:
+            _, subject, aspect = key
+            by_aspect[aspect].append(key)
+            if subject[:6] == "nodes/":
+                nodes[aspect].append(subject)
+            else:
+                others.append(key)
         return self._groups

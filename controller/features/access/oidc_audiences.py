@@ -6,7 +6,7 @@ from controller.fleet.oidc_audiences import audience_key, compute_audience_diges
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from federation.events.aspects import OIDC_AUDIENCE
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, Topic, listens_to
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.records_pb2 import OidcAudience
 
@@ -24,6 +24,7 @@ class AudiencePublisher(Reconciler[str]):
         """Queues a comparison."""
         self.queue.add(self.controller_id)
 
+    @listens_to(Topic.AUTHORITY_CHANGES, OIDC_AUDIENCE)
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues a comparison if this controller may have joined the tree, or a peer returned an earlier audience."""
         if applied.authority_changed or self._key in applied.select_keys(OIDC_AUDIENCE):

@@ -11,7 +11,7 @@ from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.revoked_writes import IN_FLIGHT_MS, list_revoked_writes
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import EXISTENCE, LOG_ROLLED_BACK, REVOCATION, ROLE_BINDING
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, listens_to
 
 
 class RevokedWritesMonitor(Reconciler[str]):
@@ -28,15 +28,13 @@ class RevokedWritesMonitor(Reconciler[str]):
         """Queues a search."""
         self.queue.add(self.controller_id)
 
+    @listens_to(LOG_ROLLED_BACK, "revocations/", "bindings/")
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues a search if a commit may change its result."""
         restore_key = rollback_record_key(self.replica.config.controller.domain, self.controller_id)
         if restore_key in applied.select_keys(LOG_ROLLED_BACK) or (
             self._is_watching
-            and any(
-                key.subject.startswith(("revocations/", "bindings/"))
-                for key in applied.select_keys(REVOCATION, ROLE_BINDING, EXISTENCE)
-            )
+            and applied.select_resources(("revocations/", "bindings/"), REVOCATION, ROLE_BINDING, EXISTENCE)
         ):
             self.enqueue_initial()
 

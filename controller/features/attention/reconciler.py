@@ -16,7 +16,7 @@ from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from federation.events.aspects import ATTENTION_MARK
 from federation.events.identifiers import Key
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, listens_to
 from federation.writes.proposal import Proposal
 from souverix.v1 import attention_pb2
 
@@ -36,6 +36,7 @@ class MarkCleaner(Reconciler[Key[attention_pb2.AttentionMark]]):
         marks = self.state.iter_subjects_in_all_domains("attention")
         self.queue.scan(lambda: (Key(*mark, ATTENTION_MARK) for mark in marks))
 
+    @listens_to(ATTENTION_MARK)
     def on_commit(self, applied: AppliedCommit) -> None:
         """Schedules a check of each acknowledgement or snooze that a commit changed."""
         for key in applied.select_keys(ATTENTION_MARK):

@@ -6,7 +6,7 @@ A source is the unit of evaluation. It combines a check's name with its target, 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from controller.features.attention.catalogue import find_declarations
@@ -20,6 +20,7 @@ from controller.fleet.state_view import StateView, committed_state, get_authorit
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
+from controller.readmodel.changes import Listeners
 from federation.events.identifiers import Lane
 from federation.state.applied import AppliedCommit
 from federation.state.scan import StateScan
@@ -51,6 +52,10 @@ class SourceEvaluator:
         self._context = CheckContext(state_view, limits, own_domain, 0, count_nodes)
         self._history = history
         self._trackers: dict[str, Tracker] = {cls.__name__: cls(state_view) for cls in _TRACKERS}
+        self._tracker_names = {tracker.affected_sources: name for name, tracker in self._trackers.items()}
+        self._listeners: Listeners[Iterable[str]] = Listeners()
+        for listener in self._tracker_names:
+            self._listeners.add(listener)
         self.start_slice(0)
 
     def start_slice(self, now_ms: int) -> None:
@@ -90,9 +95,9 @@ class SourceEvaluator:
         if applied.authority_domains:
             for domain in tree.list_related(applied.authority_domains):
                 yield from (f"{name}/{domain}" for name in _DOMAIN_CHECKS)
-        for name, tracker in self._trackers.items():
-            for source in tracker.affected_sources(applied):
-                yield f"{name}/{source}"
+        for listener in self._listeners.select(applied):
+            for source in listener(applied):
+                yield f"{self._tracker_names[listener]}/{source}"
 
     def iter_resource_sources(self) -> Iterator[str]:
         """Yields the sources of all trackers and subject checks."""

@@ -75,7 +75,7 @@ class Tracker(ABC):
 
     @abstractmethod
     def affected_sources(self, applied: AppliedCommit) -> Iterable[str]:
-        """Returns the sources affected by a commit. Called for every commit, so it must be cheap."""
+        """Returns the sources affected by a commit. It is a commit listener: see `listens_to`. It must be cheap."""
 
     @abstractmethod
     def all_sources(self, context: CheckContext) -> Iterable[str]:

@@ -11,7 +11,7 @@ from typing import Final
 from controller.replica.replica import Replica
 from federation.events import aspects
 from federation.events.identifiers import Aspect, Key, StreamId
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, listens_to
 
 #: The aspects that determine whom a controller trusts, mapped to the collections that contain them.
 MEMBERSHIP_ASPECTS: Final[dict[Aspect, str]] = {
@@ -86,6 +86,7 @@ class UnsavedChanges:
     def _backups_have_keys(self) -> bool:
         return bool(self._replica.config.backup.encrypt_to)
 
+    @listens_to(*MEMBERSHIP_ASPECTS)
     def _on_commit(self, applied: AppliedCommit) -> None:
         for key in applied.select_keys(*MEMBERSHIP_ASPECTS):
             if self._replica.state.authority.is_within(key.domain, self._domain):

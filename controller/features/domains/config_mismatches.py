@@ -8,7 +8,7 @@ import logging
 from controller.config.mismatches import ConfigMismatch, find_config_mismatches
 from controller.pki.ca_files import find_ca_mismatches
 from controller.replica.replica import Replica
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, Topic, listens_to
 
 _log = logging.getLogger(__name__)
 
@@ -27,9 +27,9 @@ class ConfigMismatchReporter:
         with self._replica.changes.listen(self._on_commit):
             await asyncio.Event().wait()
 
-    def _on_commit(self, applied: AppliedCommit) -> None:
-        if applied.authority_changed:
-            self._report()
+    @listens_to(Topic.AUTHORITY_CHANGES)
+    def _on_commit(self, _: AppliedCommit) -> None:
+        self._report()
 
     def _report(self) -> None:
         config, state = self._replica.config, self._replica.state

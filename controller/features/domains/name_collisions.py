@@ -9,7 +9,7 @@ from functools import partial
 
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.events.aspects import EXISTENCE, NAME_COLLISION, PLACEMENT
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, listens_to
 from federation.state.name_collisions import COLLECTION
 from federation.sync.name_claims import find_pending_withdrawals, write_withdrawals
 from federation.writes.node_chains import find_pending_collisions, record_collisions
@@ -26,6 +26,7 @@ class NameCollisionReconciler(Reconciler[str]):
         self.queue.add(DOMAINS)
         self.queue.scan(self.state.table.shared_nodes.copy)
 
+    @listens_to(PLACEMENT, EXISTENCE, NAME_COLLISION)
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues the node and domain IDs whose collision status a commit may have changed."""
         for key in applied.select_keys(PLACEMENT, EXISTENCE, NAME_COLLISION):

@@ -25,7 +25,7 @@ from controller.rpc.scopes import DomainScope
 from controller.rpc.writes import write
 from federation.errors import InvalidField, WrongState
 from federation.events.aspects import ENDORSEMENT_KEY, EXISTENCE, TPM_MANUFACTURER
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, listens_to
 from souverix.internal.v1.records_pb2 import Existence
 from souverix.tpm.endorsement import ManufacturerCas
 from souverix.v1 import endorsement_pb2
@@ -142,6 +142,7 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
             if len(self._unindexed_entries) % MAX_ENTRIES == 0:
                 await asyncio.sleep(0)
 
+    @listens_to(ENDORSEMENT_KEY)
     def _on_commit(self, applied: AppliedCommit) -> None:
         for key in applied.select_keys(ENDORSEMENT_KEY):
             self._index.add(self._state, key.domain, key.subject)

@@ -26,7 +26,7 @@ from controller.fleet.twin.node import find_node
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.events.aspects import COMMAND, LIFECYCLE
 from federation.events.identifiers import Key
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, listens_to
 from federation.state.scan import StateScan
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, command_pb2, lifecycle_pb2
@@ -60,6 +60,7 @@ class DecommissionReconciler(Reconciler[str]):
         """Queues a scan of all nodes."""
         self.queue.add(_ALL_NODES)
 
+    @listens_to(LIFECYCLE)
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues the nodes whose lifecycle state a commit changed. The periodic scan covers authority transfers."""
         for key in applied.select_keys(LIFECYCLE):

@@ -12,7 +12,7 @@ from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from federation.events.aspects import LIFECYCLE
 from federation.events.identifiers import Key
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, Topic, listens_to
 from federation.state.scan import StateScan
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, lifecycle_pb2
@@ -48,6 +48,7 @@ class MaintenanceExpiry(Reconciler[Key]):
         for subject in list_flagged(self.state, domain, EXPIRES):
             yield Key(domain, subject, LIFECYCLE)
 
+    @listens_to(Topic.AUTHORITY_CHANGES, LIFECYCLE)
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues the nodes whose lifecycle state changed, and scans the domains that this controller took over."""
         self._update_domains(applied.authority_domains)

@@ -28,7 +28,7 @@ from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import DOMAIN_SPEC, LIFECYCLE
 from federation.events.identifiers import Key
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, Topic, listens_to
 from federation.state.scan import StateScan
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, domain_pb2, node_pb2
@@ -102,10 +102,10 @@ class QuarantineReconciler(Reconciler[str]):
         self._breaches, self._rules = RuleBreaches(), None
         self.queue.add(_ALL_NODES)
 
+    @listens_to(Topic.AUTHORITY_CHANGES, DOMAIN_SPEC)
     def on_commit(self, applied: AppliedCommit) -> None:
         """Invalidates the cached quarantine rules if a domain spec or authority record changed."""
-        if applied.authority_changed or applied.select_keys(DOMAIN_SPEC):
-            self._rules = None
+        self._rules = None
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """Quarantines one node if necessary, or scans all nodes if `key` is `_ALL_NODES`."""

@@ -29,7 +29,7 @@ from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
 from federation.events.identifiers import Key
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, Topic, listens_to
 from federation.state.scan import StateScan
 from federation.writes.proposal import Proposal
 
@@ -68,6 +68,7 @@ class LifecycleReconciler(Reconciler[str]):
         self._domains = frozenset()
         self._refresh_domains()
 
+    @listens_to(Topic.AUTHORITY_CHANGES, *TRIGGER_ASPECTS)
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues the nodes whose lifecycle, connectivity or report changed in a way that may trigger a transition."""
         if applied.authority_changed:

@@ -27,7 +27,7 @@ from controller.sync.dialer import CHANNEL_OPTIONS
 from federation.errors import WrongState
 from federation.events.aspects import COMMAND, DOMAIN_MOVE, JOB, NODE_ASSIGNMENT, RETIREMENT
 from federation.events.identifiers import get_controller_id_for_domain
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, listens_to
 from federation.state.moves import get_known_moves, read_reply
 from federation.writes import moves
 from federation.writes.moves import PROPOSAL_START, MovePhase
@@ -72,10 +72,10 @@ class MoveResponder(Reconciler[tuple[str, int]]):
         """Queues all moves."""
         self.queue.add_all((move.coordinator, move.order_id) for move in get_known_moves(self.state))
 
+    @listens_to(DOMAIN_MOVE, RETIREMENT)
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues all moves if a move or retirement record changed."""
-        if applied.select_keys(DOMAIN_MOVE, RETIREMENT):
-            self.enqueue_initial()
+        self.enqueue_initial()
 
     async def reconcile(self, key: tuple[str, int]) -> ReconcileResult:
         """Performs this controller's step in a move's current phase, and replies to the coordinator."""

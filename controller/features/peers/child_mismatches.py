@@ -10,7 +10,7 @@ from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from controller.sync.verification import StateVerifier
 from federation.events.aspects import CHILD_VERIFICATION
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, listens_to
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.records_pb2 import ChildVerification
 
@@ -33,6 +33,7 @@ class ChildMismatchRecorder(Reconciler[str]):
                 self.queue.add(child)
         self.queue.add_all(mismatch.peer for mismatch in self._verifier.list_mismatches())
 
+    @listens_to(CHILD_VERIFICATION)
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues the children whose record has changed, for example because a peer has returned it after a restore."""
         for key in applied.select_keys(CHILD_VERIFICATION):

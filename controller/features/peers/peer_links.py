@@ -30,7 +30,7 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.links import Links
 from federation.events.aspects import CHILD_LEADER, EXISTENCE, PEER_LINK
 from federation.events.identifiers import Dot
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, Topic, listens_to
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import records_pb2
 
@@ -106,6 +106,7 @@ class PeerLinkRecorder:
         for start in range(0, len(leaders), LINKS_PER_COMMIT):
             await commit(journal, partial(record_leaders, leaders=leaders[start : start + LINKS_PER_COMMIT]))
 
+    @listens_to(Topic.AUTHORITY_CHANGES, Topic.NON_NODE_KEYS)
     def _on_commit(self, applied: AppliedCommit) -> None:
         self._has_tree_changed |= applied.authority_changed
         for _, subject, aspect in applied.non_node_keys():

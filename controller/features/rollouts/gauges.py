@@ -13,7 +13,7 @@ from controller.replica.replica import Replica
 from controller.telemetry import catalogue
 from controller.telemetry.catalogue import GaugeValue
 from federation.events.aspects import DOMAIN_ROLLOUT
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, listens_to
 from souverix.v1 import rollout_pb2
 
 _UNFINISHED_STATES = (
@@ -42,6 +42,7 @@ class RolloutGauges:
                 await asyncio.sleep(0)
             await asyncio.Event().wait()
 
+    @listens_to(DOMAIN_ROLLOUT)
     def on_commit(self, applied: AppliedCommit) -> None:
         """Tracks the rollouts whose record a commit changed."""
         for key in applied.select_keys(DOMAIN_ROLLOUT):

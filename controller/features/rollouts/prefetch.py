@@ -33,7 +33,7 @@ from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events import aspects
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, Topic, listens_to
 from souverix.agent.v1 import action_pb2, nodelink_pb2
 from souverix.payloads.errors import PayloadError, PayloadUnavailable
 from souverix.payloads.transfers import MAX_READERS, Payloads
@@ -110,6 +110,15 @@ class ReleasePrefetcher:
                     if self._due_s and (fetch_task is None or fetch_task.done()):
                         fetch_task = tasks.create_task(self.fetch_due())
 
+    @listens_to(
+        Topic.AUTHORITY_CHANGES,
+        Topic.NON_NODE_KEYS,
+        aspects.DOMAIN_ROLLOUT,
+        aspects.ACTUAL_STATE,
+        aspects.LINK_STATE,
+        aspects.LIFECYCLE,
+        *_NODE_ASPECTS,
+    )
     def on_commit(self, applied: AppliedCommit) -> None:
         """Invalidates the cached results that a commit affects."""
         if applied.authority_changed:

@@ -38,7 +38,7 @@ from controller.replica.journal import Journal
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from federation.events.aspects import CERTIFICATE_AUTHORITY, LOG_ROLLED_BACK, TRUST_REPORT
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, Topic, listens_to
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.records_pb2 import CertificateAuthority, TrustReport
 from souverix.pkcs11.keys import Pkcs11Key, ensure_ca_key, read_ca_key
@@ -84,6 +84,7 @@ class RotationReconciler(Reconciler[str]):
         """Queues the tasks for the local domain and all child domains."""
         self._enqueue_related([self._domain])
 
+    @listens_to(Topic.AUTHORITY_CHANGES, CERTIFICATE_AUTHORITY, LOG_ROLLED_BACK, TRUST_REPORT)
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues the tasks affected by a CA, domain tree or recovery mode change, or by a child's progress report."""
         keys = applied.select_keys(CERTIFICATE_AUTHORITY, LOG_ROLLED_BACK)

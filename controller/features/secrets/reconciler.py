@@ -22,7 +22,7 @@ from controller.replica.reconciler import MEMBERSHIP_RETRY_S, Reconciler, Reconc
 from controller.replica.replica import Replica
 from federation.events.aspects import LOG_ROLLED_BACK, SECRET_KEY, STREAM_REVOKED
 from federation.events.identifiers import Key
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, Topic, listens_to
 from federation.writes.proposal import Proposal
 from souverix.trust.secret_messages import build_domain_key_message, check_domain_key, endorse_key
 from souverix.v1.audit_pb2 import AuditRecord
@@ -55,6 +55,7 @@ class SecretKeyReconciler(Reconciler[str]):
         """Queues all domains in the subtree, if keys are needed."""
         self._add_subtree(self._domain)
 
+    @listens_to(Topic.AUTHORITY_CHANGES, STREAM_REVOKED, LOG_ROLLED_BACK, SECRET_KEY)
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues the domains affected by a key publication, revocation, log rollback or authority change."""
         if applied.authority_changed or applied.select_keys(STREAM_REVOKED, LOG_ROLLED_BACK):

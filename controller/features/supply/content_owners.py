@@ -10,7 +10,7 @@ from controller.content.blobs import BlobStore, chunk_digests
 from controller.content.owners import ContentClaim
 from controller.replica.replica import Replica
 from federation.events.aspects import INVENTORY
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, listens_to
 
 _log = logging.getLogger(__name__)
 
@@ -28,6 +28,7 @@ class ContentOwners:
         """Starts watching for node moves. Call after the log has been replayed."""
         self._subscriptions.enter_context(self._replica.changes.listen(self._on_commit))
 
+    @listens_to(INVENTORY)
     def _on_commit(self, applied: AppliedCommit) -> None:
         """Shares a moved node's blobs with its new domain, if the controller that moved the node may read them."""
         state, table = self._state, self._state.authority

@@ -22,13 +22,15 @@ from controller.sync.content.upstream import find_upstream_content
 from federation.events.aspects import ARTIFACT, ARTIFACT_CONTENT, EXISTENCE
 from federation.events.identifiers import Key
 from federation.events.merge import Siblings, context_after
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, listens_to
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.records_pb2 import ArtifactContent
 from souverix.v1.artifact_pb2 import ArtifactSpec
 
 #: Interval between checks for missing content, which can also arrive from another replica or in a bundle.
 RECHECK_INTERVAL_S = 30.0
+
+_COLLECTIONS = ("artifacts/", f"{UPLOADS}/")
 
 
 class ContentTracker(Reconciler[tuple[str, str]]):
@@ -50,6 +52,7 @@ class ContentTracker(Reconciler[tuple[str, str]]):
         """Enqueues all artifacts."""
         self.queue.scan(self._artifacts)
 
+    @listens_to(ARTIFACT, *REVISION_ASPECTS, *_COLLECTIONS)
     def on_commit(self, applied: AppliedCommit) -> None:
         """Enqueues the artifacts that a commit changed, or whose lost content a changed policy may need."""
         if applied.select_keys(ARTIFACT):
@@ -57,10 +60,10 @@ class ContentTracker(Reconciler[tuple[str, str]]):
         if applied.select_keys(*REVISION_ASPECTS):
             self._needed_expire_s = 0.0
             self.queue.add_all(list(self._exportable_digests))
-        for domain, subject, _ in applied.select_keys(ARTIFACT, ARTIFACT_CONTENT, EXISTENCE):
+        for domain, subject, _ in applied.select_resources(_COLLECTIONS, ARTIFACT, ARTIFACT_CONTENT, EXISTENCE):
             if subject.startswith("artifacts/"):
                 self.queue.add((domain, subject))
-            elif domain == self._domain and subject.startswith(f"{UPLOADS}/"):
+            elif domain == self._domain:
                 self.queue.add(parse_upload_subject(subject))
 
     def recheck(self, digest: str) -> None:

@@ -46,7 +46,7 @@ from federation.events.aspects import (
 )
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Key
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, listens_to
 from federation.writes.proposal import Proposal
 from souverix.v1 import artifact_pb2, observation_pb2
 
@@ -72,6 +72,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
     def _artifacts(self) -> Iterator[tuple[str, str]]:
         return self.state.iter_subjects_in_all_domains("artifacts")
 
+    @listens_to(ARTIFACT, ARTIFACT_CONTENT, SUPPLY_POLICY, AUTHORITY, STREAM_REVOKED, KEY_RETIREMENT)
     def on_commit(self, applied: AppliedCommit) -> None:
         """Enqueues changed artifacts, or all artifacts if the trust settings may have changed."""
         for key in applied.select_keys(ARTIFACT, ARTIFACT_CONTENT):

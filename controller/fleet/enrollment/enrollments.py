@@ -27,7 +27,7 @@ from controller.fleet.state_view import (
 from federation.errors import WrongState
 from federation.events.aspects import ENDORSEMENT_KEY, ENROLLMENT, JOIN_TOKEN
 from federation.events.identifiers import Key
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, listens_to
 from federation.state.state import FederationState
 from souverix.internal.v1 import records_pb2
 from souverix.trust.identity import Kind
@@ -358,6 +358,7 @@ class EnrollmentIndex:
             for subject in list_flagged(state, domain, MAY_NEED_REVIEW, COLLECTION):
                 self._update_counts(Key(domain, subject, ENROLLMENT))
 
+    @listens_to(JOIN_TOKEN, ENROLLMENT, ENDORSEMENT_KEY)
     def on_commit(self, applied: AppliedCommit) -> None:
         """Updates the index after a commit."""
         for key in applied.select_keys(JOIN_TOKEN, ENROLLMENT):

@@ -29,7 +29,7 @@ from controller.scheduling.work_queue import WorkQueue
 from controller.telemetry import catalogue
 from federation.events import aspects
 from federation.events.identifiers import Aspect
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, listens_to
 from souverix.formatting import format_count
 
 #: Interval between checks for changes, in seconds.
@@ -100,8 +100,9 @@ class VulnerabilityItems:
                         self._queue.done(key, max(POLL_S, pause_s))
                 await self._queue.wait()
 
-    def _on_commit(self, applied: AppliedCommit) -> None:
-        self._commit_count += bool(applied.select_keys(*_SUGGESTION_ASPECTS))
+    @listens_to(*_SUGGESTION_ASPECTS)
+    def _on_commit(self, _: AppliedCommit) -> None:
+        self._commit_count += 1
 
     async def _refresh(self) -> None:
         """Recomputes the attention items and their fix suggestions if any input has changed."""

@@ -16,7 +16,7 @@ from controller.fleet.state_view import StateView, committed_state, get_authorit
 from federation.events.aspects import COMMAND, DELIVERY
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Key
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, listens_to
 from souverix.formatting import enum_name
 from souverix.v1 import attention_pb2, command_pb2
 
@@ -74,6 +74,7 @@ class CommandFailureTracker(Tracker):
         super().__init__(state_view)
         self._failures: dict[str, _FailedDeliveries] = {}
 
+    @listens_to(DELIVERY)
     def affected_sources(self, applied: AppliedCommit) -> Iterable[str]:
         """Returns the changed deliveries that have failed, or whose command has other failures."""
         sources = ((key, f"{key.domain}/{key.subject}") for key in applied.select_keys(DELIVERY))

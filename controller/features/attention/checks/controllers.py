@@ -35,7 +35,7 @@ from federation.events import aspects
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Key
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, listens_to
 from federation.state.dropped_events import is_client_write
 from federation.state.lockout import VOIDED_REVOCATION_ADVICE
 from federation.writes.transfers import find_command_to_unblock_grants
@@ -300,6 +300,7 @@ class DroppedEventsTracker(Tracker):
     another domain, which has different readers.
     """
 
+    @listens_to(aspects.DROPPED_EVENTS)
     def affected_sources(self, applied: AppliedCommit) -> Iterable[str]:
         """Yields the changed reports, and the reports that they may cover."""
         for key in applied.select_keys(aspects.DROPPED_EVENTS):

@@ -12,7 +12,7 @@ from federation.events.aspects import DECLARED, PLACEMENT
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Key, StreamId
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, listens_to
 from federation.state.copies import find_void_copies, is_user_declared, iter_subjects_with_copies, may_have_copies
 from federation.state.state import FederationState
 from federation.writes.placement import find_rejected_writes, get_arrival_ms
@@ -45,6 +45,7 @@ class MovedValueTracker(Tracker):
     A revocation that voids an applied event restarts the replay, so all sources are then evaluated again.
     """
 
+    @listens_to(*_WATCHED_ASPECTS)
     def affected_sources(self, applied: AppliedCommit) -> Iterator[str]:
         """Yields the moved subjects whose declared values a commit has changed. A node is checked in every domain."""
         state = committed_state(self.state_view)

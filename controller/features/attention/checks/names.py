@@ -9,7 +9,7 @@ from controller.features.attention.state_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
 from controller.fleet.state_view import StateView, committed_state, exists, find_node_placement, is_retired
 from federation.events import aspects
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, listens_to
 from federation.state.name_collisions import COLLECTION, collision_key, find_domains_with_collision, is_declined
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import attention_pb2
@@ -26,6 +26,7 @@ NAME_COLLISION = AttentionKind(
 class NameCollisionTracker(Tracker):
     """Tracks ID collisions. A source is "{domain}/{subject}": the recording domain and the losing subject."""
 
+    @listens_to(aspects.NAME_COLLISION, aspects.EXISTENCE, aspects.PLACEMENT, aspects.KEY_GRANT, aspects.GENESIS)
     def affected_sources(self, applied: AppliedCommit) -> Iterator[str]:
         """Yields "{domain}/{subject}" for each ID collision that a commit may have changed."""
         for key in applied.select_keys(aspects.NAME_COLLISION, aspects.EXISTENCE, aspects.PLACEMENT):

@@ -31,7 +31,7 @@ from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.local_control import iter_local_stops
 from controller.fleet.state_view import StateView, committed_state, get_authority_table, is_retired, summarize_names
 from federation.events.aspects import DOMAIN_SPEC
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, Topic, listens_to
 from souverix.component_versions import is_downgrade
 from souverix.v1 import attention_pb2
 
@@ -79,6 +79,7 @@ class PolicyTracker(Tracker):
         #: The sources that were zone patches when last evaluated, by domain. Only they depend on other policies.
         self._zone_patches: dict[str, set[str]] = {}
 
+    @listens_to(Topic.AUTHORITY_CHANGES, Topic.NON_NODE_KEYS, DOMAIN_SPEC, *REVISION_ASPECTS)
     def affected_sources(self, applied: AppliedCommit) -> Iterable[str]:
         """Returns the changed policies and the related zone patches, or all related policies if a domain changed."""
         tree, state = get_authority_table(self.state_view), committed_state(self.state_view)

@@ -20,7 +20,7 @@ from controller.fleet.supply.missing_content import (
 from controller.fleet.supply.release_index import ReleaseIndex
 from controller.sync.content.upstream import find_upstream_content
 from federation.events.aspects import ARTIFACT, ARTIFACT_CONTENT, EXISTENCE, RELEASE_CLAIM
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, Topic, listens_to
 from souverix.v1 import attention_pb2
 
 RELEASE_REJECTED = AttentionKind(
@@ -66,10 +66,11 @@ ARTIFACT_HELD_BACK = AttentionKind(
 class HeldBackArtifactTracker(Tracker):
     """Tracks artifacts that are held back. A source is a domain that has artifacts."""
 
+    @listens_to(Topic.AUTHORITY_CHANGES, "artifacts/", "releases/")
     def affected_sources(self, applied: AppliedCommit) -> Iterable[str]:
         """Returns the domains whose artifacts a commit may have affected."""
-        keys = applied.select_keys(ARTIFACT, EXISTENCE, RELEASE_CLAIM)
-        changed_domains = {key.domain for key in keys if key.subject.startswith(("artifacts/", "releases/"))}
+        keys = applied.select_resources(("artifacts/", "releases/"), ARTIFACT, EXISTENCE, RELEASE_CLAIM)
+        changed_domains = {key.domain for key in keys}
         table = get_authority_table(self.state_view)
         return self._find_domains_with_artifacts(table.list_related(changed_domains | applied.authority_domains))
 

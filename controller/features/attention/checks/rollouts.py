@@ -10,7 +10,7 @@ from controller.fleet.attention.rules import Severity
 from controller.fleet.revisions.sites import has_manual_link
 from controller.fleet.rollouts.domain_rollouts import DomainRollout, iter_owner_rollouts, parse_record_subject
 from controller.fleet.state_view import committed_state, exists, is_retired
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, Topic, listens_to
 from souverix.v1 import attention_pb2
 
 ROLLOUT_BLOCKED = AttentionKind(
@@ -28,6 +28,7 @@ class BlockedRolloutTracker(Tracker):
     A source is the domain of a domain rollout and the name of its policy or job, separated by a space.
     """
 
+    @listens_to(Topic.NON_NODE_KEYS)
     def affected_sources(self, applied: AppliedCommit) -> Iterator[str]:
         """Yields the domain rollouts that a commit changed."""
         for domain, subject, _ in applied.non_node_keys():

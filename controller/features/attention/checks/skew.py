@@ -15,7 +15,7 @@ from controller.fleet.skew.unknown_data import DIRECTIVE_ASPECTS, list_unknown_f
 from controller.fleet.state_view import StateView, committed_state, get_authority_table, summarize_names
 from controller.fleet.twin.domain import is_known_domain
 from federation.events.aspects import CONTROLLER_BUILD
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, Topic, listens_to
 from souverix.formatting import format_build
 from souverix.v1 import attention_pb2
 from souverix.version import MAX_SKEW_LEVELS
@@ -46,6 +46,7 @@ UNSUPPORTED_DATA = AttentionKind(
 class VersionSkewTracker(Tracker):
     """Compares each controller's feature level with those of its ancestors. A source is the controller's domain."""
 
+    @listens_to(Topic.AUTHORITY_CHANGES, CONTROLLER_BUILD)
     def affected_sources(self, applied: AppliedCommit) -> Iterator[str]:
         """Yields the subtrees in which a build or the membership has changed."""
         for domain in applied.authority_domains.union(key.domain for key in applied.select_keys(CONTROLLER_BUILD)):
@@ -88,6 +89,7 @@ class UnsupportedDataTracker(Tracker):
         #: The sources that are revisions with unknown data, by the domain and ID of their policy.
         self._revisions: dict[tuple[str, str], set[str]] = {}
 
+    @listens_to(*DIRECTIVE_ASPECTS)
     def affected_sources(self, applied: AppliedCommit) -> list[str]:
         """Returns the subjects whose directives have changed, and the revisions that this may have superseded."""
         sources = set()

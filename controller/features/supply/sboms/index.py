@@ -49,7 +49,7 @@ from controller.sync.content.stored_sboms import DeclaredSbom, find_declared_sbo
 from controller.telemetry import catalogue
 from federation.events.aspects import ARTIFACT, EXISTENCE, INVENTORY
 from federation.events.identifiers import Key
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, Topic, listens_to
 from federation.state.scan import StateScan
 
 _log = logging.getLogger(__name__)
@@ -205,9 +205,9 @@ class LiveSboms:
         document = self._release_documents.get(release.sbom) if release.sbom else None
         return RunningComponent(installed_component.component, release, document)
 
+    @listens_to(Topic.AUTHORITY_CHANGES, "artifacts/")
     def _on_commit(self, applied: AppliedCommit) -> None:
-        artifacts = applied.select_keys(ARTIFACT, EXISTENCE)
-        self._queue.add_all(key for key in artifacts if key.subject.startswith("artifacts/"))
+        self._queue.add_all(applied.select_resources("artifacts/", ARTIFACT, EXISTENCE))
         if applied.authority_changed:
             self._requeue_domains(self._releases.invalidate_all())
 
