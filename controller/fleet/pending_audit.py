@@ -61,7 +61,7 @@ class PendingAudit:
 
         Late writes are only counted by the domain's master-of-record, which is responsible for auditing them.
         """
-        for item in applied.audits:
+        for item in applied.audits if self.unaudited else ():
             if item.stream.origin.controller == self._state.controller:
                 self._subtract(item.write.body())
         for key, write in applied.superseded:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import hashlib
 from collections.abc import Iterable, Sequence
+from operator import itemgetter
 from typing import Any, NamedTuple, Protocol
 
 from google.protobuf.duration_pb2 import Duration
@@ -166,7 +167,6 @@ def get_siblings_by_key(
     state_view: StateView, domain: str, subject: str, aspects: Iterable[Aspect]
 ) -> list[tuple[Key, Siblings]]:
     """Returns the key and concurrent values of each of a subject's `aspects`. Unwritten aspects have no values."""
-    keys = [as_key((domain, subject, aspect)) for aspect in aspects]
     # Whole nodes are read very often, so fetch all aspects with a single lookup where possible.
     in_memory = None
     if isinstance(state_view, StateScan):
@@ -174,9 +174,9 @@ def get_siblings_by_key(
     elif isinstance(state_view, FederationState):
         in_memory = state_view.table.get_if_hot(domain, subject)
     if in_memory is not None:
-        return [(key, in_memory.get(key.aspect, ())) for key in keys]
+        return [(as_key((domain, subject, aspect)), in_memory.get(aspect, ())) for aspect in aspects]
     siblings = state_view.siblings
-    return [(key, siblings(key)) for key in keys]
+    return [(key := as_key((domain, subject, aspect)), siblings(key)) for aspect in aspects]
 
 
 def compute_resource_etag(state_view: StateView, values: Sequence[tuple[Key, Siblings]]) -> str:
@@ -217,8 +217,7 @@ def select_winners(state_view: StateView, values: Sequence[tuple[Key, Siblings]]
     rank = committed_state(state_view).rank
     winners: dict[Aspect, Any] = {
         key.aspect: siblings[0] if len(siblings) == 1 else pick_winner(key, siblings, rank)
-        for key, siblings in values
-        if siblings
+        for key, siblings in filter(itemgetter(1), values)
     }
     return winners
 

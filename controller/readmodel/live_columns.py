@@ -46,6 +46,7 @@ from controller.readmodel.store.connections import StoreFileCorrupt
 from controller.readmodel.store.store import Store
 from controller.readmodel.summarizer import Summarizer
 from controller.readmodel.trust_scores import invalidate_trust_after_commit
+from controller.scheduling.throttle import Throttle
 from controller.scheduling.time_slices import BacklogSlicer, RpcPriority, TimeSlicer
 from federation.events.aspects import (
     ACTUAL_STATE,
@@ -183,11 +184,12 @@ class LiveColumns:
     async def run(self) -> None:
         """Reads all nodes, then follows the log, until cancelled. Start it when the log has been replayed."""
         self.start()
-        time_slicer = TimeSlicer()
+        time_slicer, throttle = TimeSlicer(), Throttle()
         self._wake_event.set()
         while True:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._wake_event.wait(), BURST_PAUSE_S if self._is_in_burst else TICK_S)
+            await throttle.wait()
             self._wake_event.clear()
             self._is_in_burst = self._has_burst()
             self.columns.mark_expired(self._now_ms())

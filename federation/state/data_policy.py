@@ -28,6 +28,8 @@ def restricting_domain(state: FederationState, kind: data_policy_pb2.DataKind, d
     blobs.
     """
     authority_table = state.authority
+    if authority_table.is_within(reader_domain, domain):
+        return ""
     for ancestor in authority_table.get_path(domain) or (domain,):
         if authority_table.is_within(reader_domain, ancestor):
             continue

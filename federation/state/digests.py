@@ -95,6 +95,21 @@ class SectionSums:
     ranked_at: int | None = None
 
 
+class SumsSnapshot(NamedTuple):
+    """A copy of a section's running sums. It is much cheaper to take than to encode, and few are ever compared."""
+
+    values: dict[Aspect, int]
+    winner_sums: dict[Aspect, int]
+
+    def encode(self) -> dict[int, int]:
+        """Returns the 32-bit sums by aspect number. Event types from later releases are omitted."""
+        return {
+            ASPECT_NUMBERS[aspect]: (total + self.winner_sums.get(aspect, 0)) % SUM_MODULUS
+            for aspect, total in self.values.items()
+            if aspect in ASPECT_NUMBERS
+        }
+
+
 class StateDigests:
     """The digests of all sections. Merges update the sums of the values, and winners are ranked on demand."""
 
@@ -138,14 +153,14 @@ class StateDigests:
 
     def compute_sums(self, state: DigestSource, section: Section) -> dict[int, int]:
         """Returns a section's 32-bit sums by aspect number. Event types from later releases are omitted."""
+        return self.take_snapshot(state, section).encode()
+
+    def take_snapshot(self, state: DigestSource, section: Section) -> SumsSnapshot:
+        """Ranks a section's concurrent values, and returns a copy of its sums."""
         sums = self.sections[section]
         if sums.winners:
             self._rank(state, sums, self.compute_ranking_position(state, section.domain))
-        return {
-            ASPECT_NUMBERS[aspect]: (total + sums.winner_sums.get(aspect, 0)) % SUM_MODULUS
-            for aspect, total in sums.values.items()
-            if aspect in ASPECT_NUMBERS
-        }
+        return SumsSnapshot(dict(sums.values), dict(sums.winner_sums))
 
     def count_unranked(self, state: DigestSource, section: Section) -> int:
         """Returns the number of keys that `compute_sums` would have to rank."""

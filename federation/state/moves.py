@@ -178,7 +178,7 @@ def ends_at_cutoff(state: FederationState, move: DomainMove, stream: StreamId) -
 
 def has_reached_cutoff(state: FederationState, streams: Iterable[StreamId]) -> bool:
     """Returns whether one of a commit's `streams` now ends at its cutoff, which verifies its earlier events too."""
-    return any(
+    return bool(state.authority.retired) and any(
         (move := find_completed_move(state, stream.domain)) and ends_at_cutoff(state, move, stream)
         for stream in streams
     )

@@ -29,7 +29,7 @@ from federation.events.codec import stream_from_message
 from federation.events.identifiers import LANES, Lane
 from federation.state.applied import AppliedCommit
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
-from federation.state.digests import ASPECT_NUMBERS, MERGED_LANES, Section
+from federation.state.digests import ASPECT_NUMBERS, MERGED_LANES, Section, SumsSnapshot
 from federation.state.state import FederationState
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
@@ -106,7 +106,7 @@ class DigestHistory:
 
     def __init__(self, state: FederationState) -> None:
         self.state = state
-        self._entries: OrderedDict[tuple[Section, int], tuple[dict[int, int], int]] = OrderedDict()
+        self._entries: OrderedDict[tuple[Section, int], tuple[SumsSnapshot, int]] = OrderedDict()
 
     def record_commit(self, applied: AppliedCommit) -> None:
         """Remembers the digests of the sections to which a commit has appended events."""
@@ -115,7 +115,7 @@ class DigestHistory:
             section = Section(domain, lane)
             if lane in MERGED_LANES and state.digests.count_unranked(state, section) <= MAX_RANKED:
                 position = state.digests.compute_position(state, section)
-                entries[section, position] = state.digests.compute_sums(state, section), time_ms
+                entries[section, position] = state.digests.take_snapshot(state, section), time_ms
         while len(entries) > HISTORY_SIZE:
             entries.popitem(last=False)
 
@@ -125,7 +125,7 @@ class DigestHistory:
         if position == state.digests.compute_position(state, section):
             return state.digests.compute_sums(state, section)
         sums, time_ms = self._entries.get((section, position), (None, 0))
-        return sums if abs(now_ms - time_ms) <= HISTORY_MS else None
+        return sums.encode() if sums is not None and abs(now_ms - time_ms) <= HISTORY_MS else None
 
 
 class PeerVerification:

@@ -27,6 +27,7 @@ from souverix.fleetsim.host import SyntheticHost
 from souverix.node.logs import EventFormatter
 from souverix.v1.node_pb2 import RuntimeState
 from tests.support.clock import Clock, virtual_clock
+from tests.support.declared_topics import check_declared_topics
 from tests.support.fakes.memory_channel import Machine, current_machine
 
 #: A daemon that takes longer than this to handle SIGTERM fails the test. It is systemd's default.
@@ -210,6 +211,7 @@ def simulated_hosts(patch: pytest.MonkeyPatch) -> Iterator[Clock]:
         skew, true_time_ns = stack.enter_context(patch.context()), time.time_ns
         skew.setattr(time, "time_ns", lambda: true_time_ns() + _clock_skew_ns())
         skew.setattr(time, "time", lambda: time.time_ns() / 1e9)
+        check_declared_topics(patch)
         patch.setattr(loop, "add_signal_handler", _add_signal_handler)
         patch.setattr("souverix.node.process.LinuxHost", lambda: _current_host().hardware)
         for module in ("souverix.node.process", "souverix.node.relay.process"):

@@ -6,7 +6,8 @@ A source is the unit of evaluation. It combines a check's name with its target, 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import wraps
 from typing import Final
 
 from controller.features.attention.catalogue import find_declarations
@@ -38,6 +39,16 @@ _NODE_CHECKS_BY_PREFIX: Final = {
 }
 
 
+def _create_listener(name: str, tracker: Tracker) -> Callable[[AppliedCommit], Iterable[str]]:
+    """Returns a listener that has the tracker's topics, and returns the full names of its affected sources."""
+
+    @wraps(tracker.affected_sources)
+    def list_sources(applied: AppliedCommit) -> list[str]:
+        return [f"{name}/{source}" for source in tracker.affected_sources(applied)]
+
+    return list_sources
+
+
 class SourceEvaluator:
     """Lists and evaluates the sources in current or historical state. Call `start_slice` before each time slice."""
 
@@ -52,10 +63,9 @@ class SourceEvaluator:
         self._context = CheckContext(state_view, limits, own_domain, 0, count_nodes)
         self._history = history
         self._trackers: dict[str, Tracker] = {cls.__name__: cls(state_view) for cls in _TRACKERS}
-        self._tracker_names = {tracker.affected_sources: name for name, tracker in self._trackers.items()}
         self._listeners: Listeners[Iterable[str]] = Listeners()
-        for listener in self._tracker_names:
-            self._listeners.add(listener)
+        for name, tracker in self._trackers.items():
+            self._listeners.add(_create_listener(name, tracker))
         self.start_slice(0)
 
     def start_slice(self, now_ms: int) -> None:
@@ -96,8 +106,7 @@ class SourceEvaluator:
             for domain in tree.list_related(applied.authority_domains):
                 yield from (f"{name}/{domain}" for name in _DOMAIN_CHECKS)
         for listener in self._listeners.select(applied):
-            for source in listener(applied):
-                yield f"{self._tracker_names[listener]}/{source}"
+            yield from listener(applied)
 
     def iter_resource_sources(self) -> Iterator[str]:
         """Yields the sources of all trackers and subject checks."""

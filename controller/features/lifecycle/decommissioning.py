@@ -64,7 +64,7 @@ class DecommissionReconciler(Reconciler[str]):
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues the nodes whose lifecycle state a commit changed. The periodic scan covers authority transfers."""
         for key in applied.select_keys(LIFECYCLE):
-            if self.has_authority(key.domain):
+            if self.has_authority(key.domain) and next_step(key.read(self.state)) is not None:
                 self.queue.add(key.subject)
 
     async def reconcile(self, key: str) -> ReconcileResult:

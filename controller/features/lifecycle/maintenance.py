@@ -50,10 +50,12 @@ class MaintenanceExpiry(Reconciler[Key]):
 
     @listens_to(Topic.AUTHORITY_CHANGES, LIFECYCLE)
     def on_commit(self, applied: AppliedCommit) -> None:
-        """Queues the nodes whose lifecycle state changed, and scans the domains that this controller took over."""
+        """Queues the nodes whose new lifecycle state expires, and scans the domains that this controller took over."""
         self._update_domains(applied.authority_domains)
         for key in applied.select_keys(LIFECYCLE):
-            self.queue.add(key)
+            lifecycle = key.read(self.state) if self.has_authority(key.domain) else None
+            if lifecycle is not None and lifecycle.HasField("expire_time"):
+                self.queue.add(key)
 
     async def reconcile(self, key: Key) -> ReconcileResult:
         """Ends a node's maintenance if it has expired, or returns the seconds until the next check."""

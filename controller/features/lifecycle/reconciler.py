@@ -80,14 +80,14 @@ class LifecycleReconciler(Reconciler[str]):
         )
 
     def _needs_evaluation(self, domain: str, subject: str) -> bool:
-        """Returns whether a node needs to be evaluated. Healthy, active nodes are skipped."""
+        """Returns whether a node needs to be evaluated. Skips healthy, active nodes and those never seen."""
         if subject in self._timers:
             return True
         if (flags := self.state.table.mark(domain, subject)) is not None:
             return bool(flags & MAY_TRANSITION)
         report = self.state.winner(Key(domain, subject, ACTUAL_STATE))
         if report is None:
-            return True
+            return bool(self.state.siblings(Key(domain, subject, LINK_STATE)))
         lifecycle = LIFECYCLE.read(self.state, domain, subject)
         return lifecycle is None or not is_stable(lifecycle, report.unchecked_body())
 

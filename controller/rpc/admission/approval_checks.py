@@ -26,15 +26,17 @@ def check_node(change: RecordChange) -> None:
     A new node may receive the versions that its policies specify.
     """
     domain, subject, aspect = change.key
-    approval_domain = _get_approval_domain(change, domain)
-    if not approval_domain or change.new is None:
+    is_edit = exists(change.before, domain, subject)
+    if change.new is None or not (is_edit or aspect == DESIRED_STATE):
+        return
+    if not (approval_domain := _get_approval_domain(change, domain)):
         return
     if aspect == DESIRED_STATE:
         # This includes versions that an enforced policy currently overrides.
         current = change.key.read(change.before) or node_pb2.DesiredState()
         if added := get_declared_releases(change.new) - get_declared_releases(current):
             raise _build_approval_required_error(approval_domain, f"{subject} would receive {min(added)}")
-    if exists(change.before, domain, subject):
+    if is_edit:
         _require_software_unchanged(change, domain, approval_domain)
 
 

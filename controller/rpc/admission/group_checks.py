@@ -76,6 +76,9 @@ def _check_node(change: RecordChange, new_domain: str) -> None:
 
 def _read_membership(state_view: StateView, domain: str, subject: str) -> Group | None:
     """Returns a node's group, or None if it has none, does not exist in `domain`, or is retired."""
+    spec = NODE_SPEC.read(state_view, domain, subject)
+    if spec is None or not spec.labels:
+        return None
     group = find_group(state_view, find_group_rule(state_view, domain), domain, subject.partition("/")[2])
     if group is None or not exists(state_view, domain, subject):
         return None

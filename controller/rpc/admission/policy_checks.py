@@ -29,6 +29,7 @@ from controller.fleet.desired.effective import (
 )
 from controller.fleet.desired.software import stable_policies_on_path, written_policies_on_path
 from controller.fleet.desired.sources import find_winning_contributions
+from controller.fleet.domain_rules import path_to
 from controller.fleet.enrollment.hardware import build_entry_node_spec
 from controller.fleet.state_view import StateView
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
@@ -253,7 +254,9 @@ def _has_policy_caller_cannot_edit(change: RecordChange, domain: str) -> bool:
     return change.authorizer.enforced and change.memoize(
         (_has_policy_caller_cannot_edit, domain),
         lambda: (
-            not all(
+            # Roles are inherited, so an operator of the topmost domain can edit every policy on the path.
+            not change.has_role(Role.OPERATOR, path_to(change.before, domain)[0])
+            and not all(
                 change.has_role(Role.OPERATOR, policy.domain)
                 for select_revisions in _EFFECTIVE_REVISIONS
                 for policy in _policies_on_path(change, domain, select_revisions)

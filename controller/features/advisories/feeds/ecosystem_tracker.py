@@ -45,6 +45,7 @@ class EcosystemTracker:
         """Returns the candidate ecosystems that appear in `sboms` or on nodes in a subtree. Raises `OSError`."""
         in_use = set[str]()
         await self._replica.nodes.catch_up()
+        await self._sboms.catch_up()
         domains = set(self._replica.state.authority.list_subtree(domain))
         documents = self._sboms.nodes.documents_in(domains)
         with suppress(sqlite3.Error):

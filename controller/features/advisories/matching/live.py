@@ -95,6 +95,7 @@ class LiveMatches:
 
     async def scan_rows(self, rows: IntArray) -> VulnerabilityScan:
         """Returns a vulnerability scan of the nodes in the given rows of the node table."""
+        await self._sboms.catch_up()
         product = functools.cache(self._product)
 
         def resolve_releases(

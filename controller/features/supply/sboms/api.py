@@ -57,6 +57,8 @@ class SbomQueries(ServicePart):
         query = parse_package_query(request.purl, request.version_range)
         page = parse_page(request)
         domains = DomainScope(self._replica, request).domains()
+        await self._replica.nodes.catch_up()
+        await self._sboms.catch_up()
         matches = await asyncio.to_thread(self._sboms.store.find, query)
         ranks = DocumentRanks(matches)
         selection = await select_nodes(self._replica, request, domains)
@@ -91,6 +93,7 @@ class SbomQueries(ServicePart):
         if request.compare_with:
             check_digest(request.compare_with, "compare_with")
         await self._replica.nodes.catch_up()
+        await self._sboms.catch_up()
         located_node = require_node(self._state, subject)
         lineage = NODE_SBOM.read(self._state, located_node.placement.domain, subject) or records_pb2.NodeSbom()
         reply = artifact_pb2.GetSbomLineageResponse(

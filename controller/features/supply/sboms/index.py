@@ -15,6 +15,7 @@ import logging
 import threading
 from collections import OrderedDict
 from collections.abc import Iterable
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -40,9 +41,11 @@ from controller.fleet.state_view import find_node_placement
 from controller.fleet.supply.installed import InstalledComponent
 from controller.fleet.twin.measurements import NodeChange
 from controller.readmodel.blob_groups import read_shared_inventories
+from controller.readmodel.live_columns import MAX_WAIT_S
 from controller.readmodel.row_groups import Rows, split_rows
 from controller.replica.replica import Replica
 from controller.scheduling.sliced_scan import iter_in_slices
+from controller.scheduling.throttle import Throttle
 from controller.scheduling.work_queue import WorkQueue
 from controller.sync.content.sboms import SbomExchange
 from controller.sync.content.stored_sboms import DeclaredSbom, find_declared_sbom
@@ -123,6 +126,10 @@ class LiveSboms:
         self._waiting_releases: dict[DeclaredSbom, set[str]] = {}
         self._columns = replica.nodes.columns
         self._pending_nodes = PendingNodes(self._columns)
+        self._throttle = Throttle()
+        #: Clear while a pass is running, or a reader is waiting for the next pass.
+        self._idle_event = asyncio.Event()
+        self._idle_event.set()
 
     @property
     def store(self) -> SbomStore:
@@ -152,12 +159,34 @@ class LiveSboms:
         try:
             with replica.changes.listen(self._on_commit), replica.nodes.listen(self._on_rows):
                 while True:
-                    for key in self._queue.pop_due():
-                        with self._queue.attempt(key):
-                            self._queue.done(key, None if await self._process(key) else RETRY_S)
+                    await self._run_pass()
                     await self._queue.wait()
+                    await self._throttle.wait()
         finally:
             self.close()
+
+    async def _run_pass(self) -> None:
+        """Processes keys until none is due."""
+        self._idle_event.clear()
+        try:
+            while True:
+                for key in self._queue.pop_due():
+                    with self._queue.attempt(key):
+                        self._queue.done(key, None if await self._process(key) else RETRY_S)
+                if self._queue.is_idle:
+                    return
+                await self._queue.wait()
+        finally:
+            self._idle_event.set()
+
+    async def catch_up(self) -> None:
+        """Waits up to `MAX_WAIT_S` until the index reflects the read model. Call it before answering an RPC."""
+        if self._queue.has_backlog:
+            self._idle_event.clear()
+            self._throttle.skip()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(MAX_WAIT_S):
+                await self._idle_event.wait()
 
     def host_sbom(self, subject: str) -> SbomClaim | None:
         """Returns a node's host SBOM reference, or None. Does not load a cold node into the state cache."""
