@@ -70,10 +70,11 @@ UNAUDITED_ASPECTS: Final = frozenset(
     }
 )
 
-#: The aspects that are created and deleted together with a resource, as (subject prefix, aspect) pairs.
-_RESOURCE_ASPECTS: Final = [
-    (f"{aspect.options.write.collection}/", aspect) for aspect in DECLARED if aspect.options.write.collection
-]
+#: The aspects that are created and deleted together with a resource, by collection.
+_RESOURCE_ASPECTS: Final = {
+    collection: [aspect for aspect in DECLARED if aspect.options.write.collection == collection]
+    for collection in {aspect.options.write.collection for aspect in DECLARED} - {""}
+}
 
 #: The previous values of the aspects that a proposal writes, by domain and subject.
 _ReplacedValues = dict[tuple[str, str], dict[Aspect, Siblings]]
@@ -231,8 +232,8 @@ def _diff_subject(
         exists = key.require(proposal).exists
         old_values = old_values | {
             value_aspect: proposal.siblings(Key(domain, subject, value_aspect))
-            for collection, value_aspect in _RESOURCE_ASPECTS
-            if subject.startswith(collection) and value_aspect not in old_values
+            for value_aspect in _RESOURCE_ASPECTS.get(subject.partition("/")[0], ())
+            if value_aspect not in old_values
         }
     if PLACEMENT in old_values:
         placement = PLACEMENT.require(proposal, domain, subject)

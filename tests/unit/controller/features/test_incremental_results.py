@@ -74,7 +74,7 @@ def draft(proposal: Proposal, action: str, zone: str) -> None:
         domain_rollout = DomainRollout(owner, ROOT, "policies/p")
         write(*domain_rollout.key_in(owner), DomainRolloutRecord(waves=[{"ready": 1}]))
     elif action == "lifecycle":
-        write(owner, f"nodes/{owner}-1", LIFECYCLE, LifecycleState(reason=str(state.next_offset)))
+        write(owner, f"nodes/{owner}-1", LIFECYCLE, LifecycleState(expire_time={"seconds": state.next_offset}))
     elif action in ("rotate", "rotate root"):
         domain = zone if action == "rotate" else ROOT
         ca_record = CertificateAuthority(domain=domain, rotation={"id": str(state.next_offset)})
@@ -232,7 +232,7 @@ def test_rotation_queues_every_child_whose_inputs_changed(steps: Steps) -> None:
 
 @given(generate_steps("lifecycle"))
 @example(hand_back_and_take_over("lifecycle"))
-def test_maintenance_queues_every_node_under_its_authority(steps: Steps) -> None:
+def test_maintenance_queues_every_expiring_node_under_its_authority(steps: Steps) -> None:
     root = root_controller()
     state, reconciler = root.state, MaintenanceExpiry(mock_replica(root))
     reconciler.enqueue_initial()

@@ -1,12 +1,17 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import ExitStack
+from functools import partial
 
 import pytest
 
 from controller.errors.exceptions import SlowWatcher
 from controller.readmodel.changes import MAX_LAG_COMMITS, Changes
-from federation.state.applied import AppliedCommit
+from federation.events.aspects import EXISTENCE, LIFECYCLE
+from federation.events.identifiers import Key
+from federation.state.applied import AppliedCommit, Topic, listens_to
+from tests.support.declared_topics import check_declared_topics
 
 
 async def test_watcher_gets_all_commits_after_subscribing_in_order() -> None:
@@ -104,3 +109,54 @@ async def test_next_returns_none_on_timeout() -> None:
     changes = Changes()
     with changes.subscribe() as subscription:
         assert await subscription.next(0.01) is None
+
+
+EVERY_TOPIC = (LIFECYCLE, EXISTENCE, "artifacts/", *Topic)
+
+
+@pytest.mark.parametrize(
+    ("applied", "topics"),
+    [
+        (AppliedCommit(0), []),
+        (AppliedCommit(0, [Key("zone", "nodes/a", LIFECYCLE)]), [LIFECYCLE]),
+        (AppliedCommit(0, [Key("zone", "nodes/a", EXISTENCE)]), [EXISTENCE]),
+        (AppliedCommit(0, [Key("zone", "artifacts/a", EXISTENCE)]), [EXISTENCE, "artifacts/", Topic.NON_NODE_KEYS]),
+        (AppliedCommit(0, [Key("zone", "policies/a", EXISTENCE)]), [EXISTENCE, Topic.NON_NODE_KEYS]),
+        (AppliedCommit(0, authority_changed=True), [Topic.AUTHORITY_CHANGES]),
+        (AppliedCommit(0, holds_changed=True), [Topic.HOLD_CHANGES]),
+    ],
+)
+def test_a_commit_calls_the_listeners_that_it_concerns_in_order(applied: AppliedCommit, topics: list[str]) -> None:
+    changes = Changes()
+    called: list[str] = []
+    with ExitStack() as stack:
+        stack.enter_context(changes.listen(lambda _: called.append("first")))
+        for topic in EVERY_TOPIC:
+            stack.enter_context(changes.listen(listens_to(topic)(partial(record_call, called, topic))))
+        stack.enter_context(changes.listen(lambda _: called.append("last")))
+        changes.publish(applied)
+    assert called == ["first", *topics, "last"]
+
+
+def record_call(called: list[str], name: str, _: AppliedCommit) -> None:
+    called.append(name)
+
+
+def test_a_new_listener_is_called_for_topics_that_were_published_before() -> None:
+    changes = Changes()
+    offsets: list[int] = []
+    changes.publish(AppliedCommit(0))
+    with changes.listen(lambda applied: offsets.append(applied.offset)):
+        changes.publish(AppliedCommit(1))
+    assert offsets == [1]
+
+
+def test_fleet_tests_reject_a_listener_that_reads_an_undeclared_topic(monkeypatch: pytest.MonkeyPatch) -> None:
+    @listens_to(Topic.HOLD_CHANGES)
+    def on_commit(applied: AppliedCommit) -> None:
+        applied.select_keys(LIFECYCLE)
+
+    check_declared_topics(monkeypatch)
+    changes = Changes()
+    with changes.listen(on_commit), pytest.raises(AssertionError, match=r"on_commit reads \['lifecycle'\]"):
+        changes.publish(AppliedCommit(0, holds_changed=True))

@@ -119,6 +119,7 @@ async def test_time_filter_selects_events_by_receive_time(upgraded: Controller) 
 
 async def test_local_node_events_appear_only_in_history(upgraded: Controller) -> None:
     """They are listed, by severity if wanted, and touch neither the twin nor a read model."""
+    await upgraded.replica.nodes.catch_up()
     before = (await upgraded.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))).node
     for severity in (INFO, ERROR, INFO):
         event = observation_pb2.LocalEvent(program="backup", type="ran", severity=severity)

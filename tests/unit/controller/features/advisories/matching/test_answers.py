@@ -195,7 +195,7 @@ async def test_zone_serves_queries_for_unused_releases_and_after_an_offline_rest
         of_node = await wait_for_complete_reply(
             zone.stub.ListVulnerabilities, pb.ListVulnerabilitiesRequest(node_filter="id = a")
         )
-        assert gaps_in(of_node) == {"no SBOM for the host, web": 1}
+        assert gaps_in(of_node) == {"no SBOM for web": 1, "no feed for Debian": 1}
         await report_components(zone, "a", web_state("1"))
         await root.stop()
         await zone.stop()

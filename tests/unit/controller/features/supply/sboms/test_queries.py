@@ -9,6 +9,7 @@ from typing import Any
 
 import grpc
 
+from controller.scheduling.throttle import BURST_PASSES
 from federation.events.aspects import INVENTORY
 from souverix.v1 import artifact_pb2, node_pb2, observation_pb2
 from tests.unit.controller.features.supply.artifact_steps import report_sbom
@@ -37,6 +38,12 @@ async def wait_for_complete_reply(root: Controller, holds: Any) -> Any:
         while not holds(reply := await who_runs(root, "<3.0.11", include_unknown=True)):  # noqa: ASYNC110
             await asyncio.sleep(0.02)
     return reply
+
+
+async def test_a_query_reflects_the_latest_write_of_a_stream(root: Controller) -> None:
+    for number in range(1, 3 * BURST_PASSES):
+        await report_sbom(root, f"n{number}", bom_of(openssl=f"2.{number}"))
+        assert len((await who_runs(root, "<3")).nodes) == number
 
 
 async def test_nodes_running_a_component_are_found_and_unknown_nodes_are_counted(root: Controller) -> None:
