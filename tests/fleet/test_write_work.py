@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from controller.readmodel.changes import Listeners
 from controller.readmodel.columns import NodeColumns
 from controller.replica.reconciler import Reconciler
 from controller.scheduling.throttle import BURST_PASSES, INTERVAL_S
 from federation.events.aspects import PLACEMENT
 from federation.state.applied import AppliedCommit
+from federation.state.listeners import Listeners
 from souverix.v1 import node_pb2
 from tests.fleet.fleet import Fleet
 

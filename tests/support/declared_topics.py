@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from controller.readmodel.changes import Listeners
 from federation.events.identifiers import Aspect, Key
 from federation.state.applied import AppliedCommit, Topic, get_declared_topics
+from federation.state.listeners import Listeners
 
 _Listener = Callable[[Any], Any]
 

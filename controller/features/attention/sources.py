@@ -21,9 +21,9 @@ from controller.fleet.state_view import StateView, committed_state, get_authorit
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
-from controller.readmodel.changes import Listeners
 from federation.events.identifiers import Lane
 from federation.state.applied import AppliedCommit
+from federation.state.listeners import Listeners
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
 

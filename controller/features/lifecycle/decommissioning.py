@@ -62,7 +62,7 @@ class DecommissionReconciler(Reconciler[str]):
 
     @listens_to(LIFECYCLE)
     def on_commit(self, applied: AppliedCommit) -> None:
-        """Queues the nodes whose lifecycle state a commit changed. The periodic scan covers authority transfers."""
+        """Queues the nodes that a commit left with a step to do. The periodic scan covers authority transfers."""
         for key in applied.select_keys(LIFECYCLE):
             if self.has_authority(key.domain) and next_step(key.read(self.state)) is not None:
                 self.queue.add(key.subject)

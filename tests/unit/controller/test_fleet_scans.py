@@ -11,6 +11,7 @@ from unittest.mock import patch
 import pytest
 
 from controller.features.lifecycle.decommissioning import DecommissionReconciler
+from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.readmodel import live_columns
 from federation.events import aspects
 from federation.events.identifiers import Key
@@ -90,16 +91,19 @@ async def test_root_visits_few_nodes(tree: ControllerTree, monkeypatch: pytest.M
     assert await visits.count() <= MAX_VISITED, "disconnect"
 
 
-async def test_only_the_master_of_record_checks_a_new_node_for_decommissioning(tree: ControllerTree) -> None:
+async def test_only_the_master_of_record_checks_a_decommissioning_node(tree: ControllerTree) -> None:
     root, zone = tree.add(ROOT), tree.add("zone", ROOT)
     await tree.start()
     await zone.host.blobs.put(sha256_digest(HOST), HOST, "zone")
+    await zone.submit(partial(write_node, domain="zone", number=2))
     await root.clock.advance(seconds=30)
 
+    stage = LifecycleStage.DECOMMISSIONING_GRACEFUL
+    lifecycle = aspects.LIFECYCLE.message(phase=stage.phase, state=stage.state)
     with patch.object(DecommissionReconciler, "reconcile", autospec=True, return_value=None) as spy:
-        await zone.submit(partial(write_node, domain="zone", number=2))
+        await zone.write(Key("zone", "nodes/n2", aspects.LIFECYCLE), lifecycle)
         await root.clock.advance(seconds=30)
 
     reconcilers = [call.args[0] for call in spy.call_args_list if call.args[1] == "nodes/n2"]
-    assert root.body("zone", "nodes/n2", aspects.EXISTENCE)
+    assert root.body("zone", "nodes/n2", aspects.LIFECYCLE) == lifecycle
     assert {reconciler.controller_id for reconciler in reconcilers} == {zone.name}
