@@ -26,6 +26,11 @@ class EtcdLeadershipLease:
         self._lease = lease
 
     @property
+    def age_s(self) -> float:
+        """Seconds since etcd last confirmed the lease."""
+        return self._lease.age_s
+
+    @property
     def valid(self) -> bool:
         """Whether the lease is guaranteed to be valid."""
         return self._lease.valid

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import aclosing, suppress
 
 from controller.eventlog.errors import OutcomeUnknown
 from controller.eventlog.etcd import errors as etcd_errors
@@ -15,6 +16,9 @@ from souverix.etcdrpc import etcdrpc_pb2 as pb
 
 #: How long a stopping replica tries to revoke its liveness lease. Otherwise, the lease expires.
 REVOKE_TIMEOUT_S = 1.0
+
+#: Delay before an interrupted watch is started again.
+WATCH_RETRY_S = 1.0
 
 
 class EtcdReplicas:
@@ -33,6 +37,10 @@ class EtcdReplicas:
         with as_log_errors():
             reply = await self._etcd.range(prefix, prefix_end(prefix), limit=limit)
         return [kv.value for kv in reply.kvs]
+
+    async def watch_records(self, notify: Callable[[], None]) -> None:
+        """Calls `notify` whenever the replica records may have changed, until cancelled (see `_watch`)."""
+        await self._watch(self._layout.replicas, prefix_end(self._layout.replicas), notify)
 
     async def put(self, replica: str, record: bytes) -> None:
         """Stores the record of a replica."""
@@ -87,6 +95,27 @@ class EtcdReplicas:
         with as_log_errors():
             reply = await self._etcd.range(self._layout.incarnation_key(self._etcd.cluster_id))
         return reply.kvs[0].value.decode() if reply.kvs else ""
+
+    async def watch_incarnation(self, notify: Callable[[], None]) -> None:
+        """Calls `notify` whenever an incarnation may have been announced, until cancelled (see `_watch`)."""
+        await self._watch(self._layout.incarnation_key(self._etcd.cluster_id), b"", notify)
+
+    async def _watch(self, key: bytes, range_end: bytes, notify: Callable[[], None]) -> None:
+        """Calls `notify` when a watch on the keys starts, reports a change, or fails. Never raises.
+
+        A restore interrupts the watch, unless a proxy hides it. A watch can also stop silently, so callers must still
+        read the keys occasionally.
+        """
+        while True:
+            with suppress(etcd_errors.EtcdError):
+                revision = (await self._etcd.range(key)).header.revision
+                notify()
+                async with aclosing(self._etcd.watch(key, range_end, start_revision=revision + 1)) as batches:
+                    async for events in batches:
+                        if events:
+                            notify()
+            notify()
+            await asyncio.sleep(WATCH_RETRY_S)
 
     async def members(self) -> dict[str, pb.Member]:
         """Returns the etcd cluster members, keyed by peer address (HOST:PORT)."""

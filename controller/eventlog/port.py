@@ -90,6 +90,10 @@ class LeadershipLease(Protocol):
         """The time to live that the store granted, or None if the lease does not expire."""
 
     @property
+    def age_s(self) -> float:
+        """Seconds since the store last confirmed the lease, or 0 if the lease does not expire."""
+
+    @property
     def valid(self) -> bool:
         """Whether the lease is still valid according to the local clock. A lost lease never becomes valid again."""
 

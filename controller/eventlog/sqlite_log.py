@@ -73,6 +73,7 @@ class SqliteLeadershipLease:
     def __init__(self, lock: int, leadership: Leadership) -> None:
         self.leadership = leadership
         self.ttl_s: int | None = None
+        self.age_s = 0.0
         self._lock: int | None = lock
         self._ended = asyncio.Event()
 

@@ -34,6 +34,7 @@ from controller.nodelink.links import RETIME_FACTOR, Links
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.replica.retrying_commits import MAX_SUBMISSION_RECORDS, commit
+from controller.scheduling.polling import POLL_INTERVAL_S, wait_for_poll
 from controller.scheduling.sliced_scan import iter_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.scheduling.token_bucket import TokenBucket
@@ -70,7 +71,8 @@ COMMITS_BURST = 10
 #: is recorded.
 COMMITS_PER_S = 5.0
 
-#: Interval between sweeps. Precise enough for all thresholds, and cheap even with a million nodes.
+#: Interval between sweeps while links change or timers are about to expire. Precise enough for all thresholds, and
+#: cheap even with a million nodes.
 SWEEP_INTERVAL_S = 1.0
 
 #: Pause between the batches of a sweep, so that an RPC is delayed by at most one batch.
@@ -87,6 +89,7 @@ class ConnectivityRecorder:
         self._queue = ChangeQueue(self._ends_recorded_connection)
         self._commit_limiter = TokenBucket(COMMITS_PER_S, COMMITS_BURST, time.monotonic())
         self._wake_event = asyncio.Event()
+        self._table.on_sweep_needed = self._wake_event.set
         #: The nodes whose record was written elsewhere, and has not been compared with their link yet.
         self._unverified_nodes: set[str] = set()
         self._served_domains: frozenset[str] = frozenset()
@@ -159,7 +162,7 @@ class ConnectivityRecorder:
                 while True:
                     await self._verify_foreign_records()
                     await self._sweep()
-                    await self._record_until(journal, time.monotonic() + SWEEP_INTERVAL_S)
+                    await self._record_until_next_sweep(journal)
         except SigningKeyNotActive:
             # The records that could not be corrected must get no grace period when this task restarts.
             self.last_observation.observing_from_s = math.inf
@@ -169,9 +172,15 @@ class ConnectivityRecorder:
             self.last_observation.observing_from_s = math.inf
             self._table.clear()
 
+    async def _record_until_next_sweep(self, journal: Journal) -> None:
+        self._wake_event.clear()
+        has_work = self._table.needs_sweep or len(self._queue) or self._unverified_nodes or self._has_tree_changed
+        if has_work or await wait_for_poll(self._wake_event):
+            await self._record_until(journal, time.monotonic() + SWEEP_INTERVAL_S)
+
     async def _sweep(self) -> None:
         self._scale_timing(self._table.count_expected_nodes())
-        for changes in self._table.sweep(time.monotonic()):
+        for changes in self._table.sweep(time.monotonic(), horizon_s=POLL_INTERVAL_S + SWEEP_INTERVAL_S):
             for change in changes:
                 self._enqueue(change)
             await asyncio.sleep(SWEEP_PAUSE_S)

@@ -7,7 +7,7 @@ A node receives its desired state when its session is unlocked and whenever that
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.permits import Changes, find_recheck_ms
@@ -88,6 +88,8 @@ class DriftCorrector:
         #: By node, the content of desired states that are only waiting for a maintenance window. The consumer removes
         #: disconnected nodes.
         self.withheld: dict[str, bytes] = {}
+        #: Called when a node is added to `withheld`. Set by the consumer.
+        self.on_withheld: Callable[[], None] = lambda: None
         #: The nodes whose desired state was last built without the changes of an incomplete backlog.
         self._held_nodes: set[str] = set()
 
@@ -131,6 +133,7 @@ class DriftCorrector:
                                 self._held_nodes.add(node)
                             if target.upcoming:
                                 self.withheld[node] = target.upcoming
+                                self.on_withheld()
                             if target.until_ms is not None:
                                 requeue_s = min(MAX_WAIT_S, (target.until_ms - now_ms) / 1000)
                             if target.group_changes is not None:

@@ -81,6 +81,11 @@ class KeySharing:
         """The reason why this controller may not sign events, or "" if it may."""
         return blocked_reason(self._state, self._origin(), self._domain, self._signer.key_id)
 
+    @property
+    def is_record_current(self) -> bool:
+        """Whether the record is known to contain the keys in this replica's key store."""
+        return not self._logged_problem and self._record_version >= self.store.shared.version
+
     @contextmanager
     def listen(self, listener: Callable[[], None]) -> Iterator[None]:
         """Calls `listener` whenever this replica has stored new keys, until the block ends."""

@@ -442,6 +442,11 @@ class NodeColumns:
         stale[rows & is_unshared] = READ
         self._stale_kinds |= {staleness, READ}
 
+    @property
+    def next_expiry_ms(self) -> int:
+        """The Unix time before which `mark_expired` has no effect."""
+        return self._next_expiry_ms
+
     def mark_expired(self, now_ms: int) -> None:
         """Marks rows as stale if a waiver or date limit has changed their drift by `now_ms`."""
         if self._next_expiry_ms > now_ms:

@@ -298,6 +298,11 @@ class DomainInputsCache:
         #: The domains in `_releases` that have an artifact with an expired verdict.
         self._with_expired_verdicts: set[str] = set()
 
+    @property
+    def next_expiry_ms(self) -> int:
+        """The Unix time at which the next artifact verdict in use expires."""
+        return self._valid_times_ms.stop
+
     def set_time(self, now_ms: int) -> bool:
         """Sets the time at which artifact verdicts are evaluated. Returns whether that may have changed any inputs."""
         self.now_ms = now_ms

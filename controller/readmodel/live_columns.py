@@ -46,6 +46,7 @@ from controller.readmodel.store.connections import StoreFileCorrupt
 from controller.readmodel.store.store import Store
 from controller.readmodel.summarizer import Summarizer
 from controller.readmodel.trust_scores import invalidate_trust_after_commit
+from controller.scheduling.polling import until_next_poll_s
 from controller.scheduling.time_slices import BacklogSlicer, RpcPriority, TimeSlicer
 from federation.events.aspects import (
     ACTUAL_STATE,
@@ -104,7 +105,7 @@ SPOT_CHECK_ROWS = 64
 #: Maximum time that a query waits for pending nodes. The response reports how many are still pending.
 MAX_WAIT_S = 0.25
 
-#: Maximum interval between background passes, except during a burst. Each pass checks for expired waivers.
+#: Maximum interval between background passes while commits arrive, except during a burst.
 TICK_S = 1.0
 
 #: Called with the rows that were refreshed and the kind of change.
@@ -175,7 +176,8 @@ class LiveColumns:
         self._is_restoring = False
         self._unread_subjects: Iterator[str] | None = None
         self._unread_count = 0
-        self._started = self._is_in_burst = False
+        self._started = self._is_in_burst = self._is_idle = False
+        self._waited_at_offset = -1
         self._wake_event = asyncio.Event()
         self._subscriptions = contextlib.ExitStack()
         self._subscriptions.enter_context(changes.listen(self._on_commit))
@@ -186,8 +188,7 @@ class LiveColumns:
         time_slicer = TimeSlicer()
         self._wake_event.set()
         while True:
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._wake_event.wait(), BURST_PAUSE_S if self._is_in_burst else TICK_S)
+            await self._wait_for_work()
             self._wake_event.clear()
             self._is_in_burst = self._has_burst()
             self.columns.mark_expired(self._now_ms())
@@ -195,6 +196,19 @@ class LiveColumns:
             self.has_caught_up = True
             for _ in self.columns.drop_unused_values():
                 await asyncio.sleep(0)
+
+    async def _wait_for_work(self) -> None:
+        """Waits for an urgent commit or the next tick. After a tick without commits, waits for any commit or expiry."""
+        self._is_idle = self._state.next_offset == self._waited_at_offset and not self._is_in_burst
+        self._waited_at_offset = self._state.next_offset
+        timeout_s = BURST_PAUSE_S if self._is_in_burst else TICK_S
+        if self._is_idle:
+            expiry_ms = min(self.columns.next_expiry_ms, self.domain_inputs.next_expiry_ms)
+            timeout_s = max(TICK_S, (expiry_ms - self._now_ms()) / 1000)
+            timeout_s = min(timeout_s, until_next_poll_s())  # The wall clock can jump.
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._wake_event.wait(), timeout_s)
+        self._is_idle = False
 
     async def _refresh_pending(self, time_slicer: TimeSlicer) -> None:
         """Refreshes nodes until none is pending.
@@ -627,7 +641,7 @@ class LiveColumns:
                 self._invalidate_tree()
         invalidate_trust_after_commit(self.columns, self._state, applied_commit)
         is_urgent = dirty_subjects or self._dirty_domains or applied_commit.find_changed_nodes(LINK_STATE)
-        if is_urgent or (partial_updates and not self._is_in_burst):
+        if is_urgent or self._is_idle or (partial_updates and not self._is_in_burst):
             self._wake_event.set()
 
     def _invalidate_tree(self) -> None:

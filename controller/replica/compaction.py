@@ -18,11 +18,14 @@ from controller.eventlog.archive.segment import SEGMENT_BYTES, SEGMENT_COMMITS
 from controller.eventlog.errors import Fenced, HeadMoved, LogError
 from controller.eventlog.port import Leadership
 from controller.replica.replica import Replica
+from controller.replica.retrying_commits import are_reports_paused
+from controller.scheduling.polling import until_next_poll_s
 from controller.scheduling.time_slices import TimeSlicer
 
 _log = logging.getLogger(__name__)
 
-#: Interval between log size checks. One second of writes is at most a tenth of the smallest budget in use.
+#: Interval between log size checks while the log grows or work is pending. One second of writes is at most a tenth of
+#: the smallest budget in use.
 INTERVAL_S = 2.0
 
 #: Delay before retrying after a failure, such as a full disk or an etcd outage.
@@ -65,15 +68,26 @@ class LogCompactor:
         """Compacts the log periodically until cancelled."""
         await self._replica.wait_until_replayed()
         while True:
-            delay_s = INTERVAL_S
+            delay_s, start_offset = INTERVAL_S, self._replica.state.next_offset
             try:
                 await self.run_once()
+                if self._replica.state.next_offset == start_offset and self._is_settled():
+                    with self._replica.changes.subscribe() as commits:
+                        if await commits.next(until_next_poll_s()) is None:
+                            continue
             except (Fenced, HeadMoved, JournalClosed) as error:
                 _log.info("compaction aborted: leadership lost", extra={"reason": str(error)})
             except (LogError, OSError) as error:
                 _log.error("failed to compact the event log", extra={"error": str(error)})
                 delay_s = RETRY_S
             await asyncio.sleep(delay_s)
+
+    def _is_settled(self) -> bool:
+        """Returns whether no trim is pending, and no writer is waiting for the log to have free space again."""
+        storage = self._log.last_storage
+        is_full = storage is not None and are_reports_paused(storage)
+        size_bytes = sum(segment.commit_bytes for segment in self._log.untrimmed_segments())
+        return not (is_full or self._needs_reclaim or size_bytes > self._budget_bytes)
 
     async def run_once(self) -> None:
         """Runs one archive and trim pass. After an error, the next pass resumes where this one stopped."""

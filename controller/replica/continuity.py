@@ -30,6 +30,8 @@ import json
 import logging
 import os
 import threading
+import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -142,9 +144,9 @@ class ContinuityGuard:
     """Verifies that the stored log still contains every commit that this replica has applied."""
 
     def __init__(self, config: ControllerConfig, log: Log, state: FederationState) -> None:
-        #: The head after the last applied commit. The replica advances it.
+        #: The head after the last applied commit.
         self.applied_head = Head(0, EMPTY_HASH, b"")
-        #: This replica's most recent fencing token since the last restore, or 0. The replica updates it.
+        #: This replica's most recent fencing token since the last restore, or 0.
         self.fencing_token = 0
         self.incarnation_file = IncarnationFile(config.controller.data_dir)
         self._config = config
@@ -158,6 +160,17 @@ class ContinuityGuard:
         self._logged_error = ""
         self._mismatch = ""
         self._mismatch_found = asyncio.Event()
+        self._has_changed = asyncio.Event()
+
+    def record_applied(self, head: Head) -> None:
+        """Records the head after the last applied commit."""
+        self.applied_head = head
+        self._has_changed.set()
+
+    def record_election(self, fencing_token: int) -> None:
+        """Records that this replica has won an election."""
+        self.fencing_token = max(self.fencing_token, fencing_token)
+        self._has_changed.set()
 
     async def open(self) -> Continuity:
         """Opens the log and checks whether it was rolled back or replaced since the last run. Raises `LogError`."""
@@ -207,13 +220,21 @@ class ContinuityGuard:
         """Returns the highest incarnation that any replica has chosen after a restore, or "". Raises `LogError`."""
         return await self._etcd.replicas.announced_incarnation() if self._etcd else ""
 
+    async def watch_store(self, notify: Callable[[], None]) -> None:
+        """Calls `notify` whenever etcd may have been restored or an incarnation announced, until cancelled."""
+        await (self._etcd.replicas.watch_incarnation(notify) if self._etcd else asyncio.Event().wait())
+
     async def check_fencing_token(self) -> None:
         """Makes `run` fail if an etcd restore has rolled back this replica's latest election. Raises `LogError`."""
         if await self._is_election_rolled_back(self.fencing_token):
             self._mismatch = (
                 f"the store was restored to a state before the election with fencing token {self.fencing_token}"
             )
-            self._mismatch_found.set()
+            self._report_mismatch()
+
+    def _report_mismatch(self) -> None:
+        self._mismatch_found.set()
+        self._has_changed.set()
 
     async def _is_election_rolled_back(self, token: int) -> bool:
         return token > 0 and self._etcd is not None and await self._etcd.get_token_floor() < token
@@ -236,21 +257,26 @@ class ContinuityGuard:
                 f"the stored log ({head.next_offset} commits) does not match the "
                 f"{applied_head.next_offset} commits that this replica has applied"
             )
-        self._mismatch_found.set()
+        self._report_mismatch()
         raise LogReplaced(self._mismatch)
 
     async def run(self) -> None:
-        """Periodically saves the applied log head to the last seen head file.
+        """Saves the applied log head to the last seen head file, at most once per `LAST_SEEN_HEAD_INTERVAL_S`.
 
         Raises `LogReplaced`, after a final save, if the stored log no longer matches the applied commits.
         """
-        has_mismatch = False
-        while not has_mismatch:
+        start_s = time.monotonic()
+        while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(LAST_SEEN_HEAD_INTERVAL_S):
-                    has_mismatch = await self._mismatch_found.wait()
+                elapsed_s = (time.monotonic() - start_s) % LAST_SEEN_HEAD_INTERVAL_S
+                async with asyncio.timeout(LAST_SEEN_HEAD_INTERVAL_S - elapsed_s):
+                    await self._mismatch_found.wait()
+            has_mismatch = self._mismatch_found.is_set()
+            self._has_changed.clear()
             await self._update_last_seen_head()
-        raise LogReplaced(self._mismatch)
+            if has_mismatch:
+                raise LogReplaced(self._mismatch)
+            await self._has_changed.wait()
 
     async def _update_last_seen_head(self) -> None:
         """Saves the applied log head and the fencing token to the last seen head file if they have changed."""
@@ -264,6 +290,7 @@ class ContinuityGuard:
             if str(error) != self._logged_error:
                 _log.error("failed to persist the last known event log position", extra={"error": str(error)})
             self._logged_error = str(error)
+            self._has_changed.set()  # Try again.
 
     def _persist(self, last_seen: LastSeenHead, incarnation: str) -> None:
         # `choose_incarnation` requires that the incarnation file is never older than the last seen head.

@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from itertools import product
 
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.errors import LogError
 from controller.eventlog.etcd_log import EtcdLog
+from controller.eventlog.etcd_replicas import EtcdReplicas
 from controller.fleet.skew.builds import find_oldest_build
 from controller.replica.replica import Replica
+from controller.scheduling.tasks import run_until_failure
 from souverix.dial.learned_addresses import MAX_REPLICAS
 from souverix.dial.proxies import join_host_port, split_host_port
 from souverix.v1 import replica_pb2
@@ -41,6 +43,19 @@ class ReplicaDirectory:
             member_address=config.log.member_address,
             build=replica.build,
         )
+        self._listeners: list[Callable[[], None]] = []
+
+    @contextmanager
+    def listen(self, listener: Callable[[], None]) -> Iterator[None]:
+        """Calls `listener` whenever the result of `read` may have changed, until the block exits.
+
+        The notification comes from an etcd watch, which can stop silently, so a listener must also poll.
+        """
+        self._listeners.append(listener)
+        try:
+            yield
+        finally:
+            self._listeners.remove(listener)
 
     async def read(self) -> dict[str, replica_pb2.Replica]:
         """Returns all replicas, keyed and sorted by ID, and updates the controller's build. Raises `LogError`."""
@@ -61,31 +76,43 @@ class ReplicaDirectory:
 
     async def addresses(self) -> replica_pb2.ReplicaAddresses:
         """Returns the addresses of all replicas. Raises `LogError`."""
-        replicas = (await self.read()).values()
-        return replica_pb2.ReplicaAddresses(
-            controllers=_distinct([replica.address for replica in replicas]),
-            enrollment=_distinct([replica.enrollment_address for replica in replicas]),
-        )
+        return list_addresses((await self.read()).values())
 
     async def run(self) -> None:
-        """Registers this replica after log replay, and renews its liveness lease until cancelled."""
+        """Registers this replica after log replay, then renews its liveness lease and watches the registry."""
         await self._replica.wait_until_replayed()
+        if self.etcd is not None:
+            await run_until_failure(self._register(self.etcd), self.etcd.watch_records(self._notify))
+
+    def _notify(self) -> None:
+        for listener in self._listeners:
+            listener()
+
+    async def _register(self, etcd: EtcdReplicas) -> None:
         logged_error = ""
         config = self._replica.config
-        while self.etcd is not None:
+        while True:
             if not self.local_record.address:
                 self.local_record.local_address = await asyncio.to_thread(
                     _detect_local_address, config.log.endpoints, config.listen.address
                 )
             try:
-                await self.etcd.put(self.local_record.id, self.local_record.SerializeToString())
-                await self.etcd.keep_alive(self.local_record.id, config.log.lease_ttl_s)
+                await etcd.put(self.local_record.id, self.local_record.SerializeToString())
+                await etcd.keep_alive(self.local_record.id, config.log.lease_ttl_s)
                 logged_error = ""
             except LogError as error:
                 if str(error) != logged_error:
                     logged_error = str(error)
                     _log.warning("failed to register this replica", extra={"error": logged_error})
                 await asyncio.sleep(RETRY_S)
+
+
+def list_addresses(replicas: Collection[replica_pb2.Replica]) -> replica_pb2.ReplicaAddresses:
+    """Returns the distinct addresses that `replicas` advertise."""
+    return replica_pb2.ReplicaAddresses(
+        controllers=_distinct([replica.address for replica in replicas]),
+        enrollment=_distinct([replica.enrollment_address for replica in replicas]),
+    )
 
 
 def _detect_local_address(endpoints: Sequence[str], listen_address: str) -> str:

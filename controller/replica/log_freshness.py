@@ -2,7 +2,8 @@
 
 A replica that cannot reach the log keeps serving reads from its last known state. The leader is always up to date while
 it holds the lease, because it is the only writer. Every replica polls the log head. Once it has applied the log up to
-that head, it is up to date as of the start of the poll.
+that head, it is up to date as of the start of the poll. An idle leader polls rarely, because its lease renewals prove
+the same.
 """
 
 from __future__ import annotations
@@ -17,15 +18,17 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.eventlog.errors import LogError
-from controller.eventlog.port import Head
+from controller.eventlog.port import Head, LeadershipLease
 from controller.fleet.state_view import timestamp
 from controller.readmodel.changes import Changes
+from controller.scheduling.polling import wait_for_poll
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.state.state import FederationState
 
 _log = logging.getLogger(__name__)
 
-#: Interval between polls of the log head. This roughly bounds the staleness of a healthy standby.
+#: Interval between polls of the log head, except on an idle leader. This roughly bounds the staleness of a healthy
+#: standby.
 POLL_INTERVAL_S = 1.0
 
 #: Age at which a replica's state is considered stale. An etcd leader election or member replacement takes less time.
@@ -54,6 +57,8 @@ class LogFreshness:
         self._changes = changes
         self._is_leader = is_leader
         self._in_sync_s = time.monotonic()
+        self._lease: LeadershipLease | None = None
+        self._wake_event = asyncio.Event()
         self._scopes: set[asyncio.Timeout] = set()
         #: Pairs of (Unix time in ms, offset), oldest first. All commits made before the time precede the offset.
         self._polls: deque[tuple[int, int]] = deque(maxlen=MAX_REMEMBERED_POLLS)
@@ -61,15 +66,37 @@ class LogFreshness:
     @property
     def age_s(self) -> float:
         """Seconds since this replica was last known to be up to date."""
-        return 0.0 if self._is_leader() else time.monotonic() - self._in_sync_s
+        return 0.0 if self._is_leader() else self._unconfirmed_s
+
+    @property
+    def _unconfirmed_s(self) -> float:
+        """Seconds since the last completed poll or renewal of the leader's lease."""
+        unpolled_s = time.monotonic() - self._in_sync_s
+        return unpolled_s if self._lease is None else min(unpolled_s, self._lease.age_s)
+
+    @property
+    def fresh_for_s(self) -> float:
+        """Seconds for which this replica cannot become stale, even if it loses the log and its lease now."""
+        return max(0.0, STALE_AFTER_S - self._unconfirmed_s)
 
     @property
     def is_stale(self) -> bool:
         """Whether responses must be marked as stale."""
         return self.age_s > STALE_AFTER_S
 
+    def on_leadership_started(self, lease: LeadershipLease) -> None:
+        """Records that this replica has applied the whole log, and is its only writer while `lease` is valid."""
+        self._lease = lease
+
+    def on_leadership_ended(self) -> None:
+        """Resumes the polls of a standby."""
+        self._in_sync_s, self._lease = time.monotonic() - self._unconfirmed_s, None
+        self._wake_event.set()
+
     def find_as_of_time(self, next_offset: int) -> Timestamp | None:
         """Returns the latest time at which the log had no commit at or after `next_offset`, or None if unknown."""
+        if self._is_leader() and next_offset >= self._state.next_offset:
+            return timestamp(wall_clock_ms() - int(self._unconfirmed_s * 1000))
         for time_ms, offset in reversed(self._polls):
             if offset <= next_offset:
                 return timestamp(time_ms)
@@ -90,8 +117,10 @@ class LogFreshness:
         """Polls the log head until cancelled."""
         was_stale = False
         while True:
+            polled_offset = self._state.next_offset
             with contextlib.suppress(LogError, TimeoutError):
-                async with asyncio.timeout(STALE_AFTER_S):
+                # A read that hangs must not delay the report that this replica has become stale.
+                async with asyncio.timeout(STALE_AFTER_S if was_stale else self.fresh_for_s + POLL_INTERVAL_S):
                     requested_ms = wall_clock_ms()
                     await self.wait_until_current()
                     self._polls.append((requested_ms, self._state.next_offset))
@@ -102,7 +131,14 @@ class LogFreshness:
                     self._expire_scopes()
                 else:
                     _log.info("event log reachable again")
-            await asyncio.sleep(POLL_INTERVAL_S)
+            is_idle_leader = self._is_leader() and self._state.next_offset == polled_offset
+            if not is_idle_leader or await self._wait_while_idle():
+                await asyncio.sleep(POLL_INTERVAL_S)
+
+    async def _wait_while_idle(self) -> bool:
+        """Waits for the next idle poll. Returns True if a commit or the end of the leadership term came first."""
+        with self._changes.listen(lambda _: self._wake_event.set()):
+            return await wait_for_poll(self._wake_event)
 
     @contextlib.asynccontextmanager
     async def abort_if_stale(self) -> AsyncIterator[None]:

@@ -58,6 +58,7 @@ from controller.replica.retrying_commits import (
 from controller.replica.root_replacement import publish_replacement
 from controller.replica.tree_position import check_parent
 from controller.replica.writes import Forwarder, Writer
+from controller.scheduling.polling import wait_for_poll
 from controller.scheduling.steady_clock import SteadyClock
 from controller.scheduling.tasks import cancel_and_wait, run_uninterrupted, run_until_failure
 from controller.telemetry.gc_tuning import GC_TUNER
@@ -176,6 +177,8 @@ class Replica:
         self.build = Build(version=VERSION, feature_level=FEATURE_LEVEL)
         #: The build of this controller's oldest replica, or None until the replica registry has been read.
         self.controller_build: Build | None = None
+        #: Called after `controller_build` has changed.
+        self.build_listeners: list[Callable[[], None]] = []
         self.writer = Writer(
             self.state,
             self.journal,
@@ -206,6 +209,7 @@ class Replica:
         self._read_slots = asyncio.Semaphore(MAX_CONCURRENT_READS)
         self._replayed = asyncio.Event()
         self._rollback_lock = asyncio.Lock()
+        self._restore_check_due = asyncio.Event()
 
     # Used by services.
 
@@ -279,7 +283,10 @@ class Replica:
 
     def record_controller_build(self, build: Build | None) -> None:
         """Records the build of the oldest replica in the registry."""
-        self.controller_build = build
+        if build != self.controller_build:
+            self.controller_build = build
+            for listener in self.build_listeners:
+                listener()
 
     def record_node_observation(self, time_s: float) -> None:
         """Records when a leader last kept the state of its nodes up to date, in seconds since the epoch."""
@@ -375,6 +382,7 @@ class Replica:
             await self._open()
             await run_until_failure(
                 self.continuity.run(),
+                self.continuity.watch_store(self._restore_check_due.set),
                 self._watch_for_restores(),
                 self.store.watch(),
                 self.nodes.run(),
@@ -402,7 +410,7 @@ class Replica:
         self.log_nonce = self.continuity.applied_head.nonce
         snapshot = await self.store.open(self.log_nonce, self.log.hash_before, rebuild=self._replays_from_start)
         if snapshot is not None:
-            self.continuity.applied_head = Head(snapshot.next_offset, snapshot.log_hash, self.log_nonce)
+            self.continuity.record_applied(Head(snapshot.next_offset, snapshot.log_hash, self.log_nonce))
             await self.nodes.restore(self.store)
         await self.complete_archive()
         await self._replay()
@@ -457,7 +465,7 @@ class Replica:
 
         If a rebuild is needed, returns the exception that the caller must raise after responding to clients.
         """
-        self.continuity.applied_head = head
+        self.continuity.record_applied(head)
         GC_TUNER.record_commit(size_bytes)
         self.applied_bytes += size_bytes
         self._recent_commits.add(commit, size_bytes)
@@ -583,16 +591,24 @@ class Replica:
             raise
 
     async def _watch_for_restores(self) -> None:
-        """Polls for etcd restores that cannot be detected from the log head.
+        """Checks for etcd restores, including those that cannot be detected from the log head.
+
+        A standby polls. The leader checks as soon as its watch on the store reports an announcement or is interrupted.
 
         Raises `LogReplaced` if another replica has reported a restore.
         """
+        has_checked_as_leader = False
         while True:
-            await asyncio.sleep(POLL_INTERVAL_S)
             try:
+                if not has_checked_as_leader:
+                    await asyncio.sleep(POLL_INTERVAL_S)
+                elif await wait_for_poll(self._restore_check_due):
+                    await self.continuity.read_head()
+                has_checked_as_leader = self.is_leader
                 await self.continuity.check_fencing_token()
                 announced_incarnation = await self.continuity.announced_incarnation() if self.is_leader else ""
             except LogError:
+                has_checked_as_leader = False
                 continue  # `LogFreshness` reports outages.
             if announced_incarnation > self.incarnation:
                 raise LogReplaced(f"another replica has announced incarnation {announced_incarnation}")
@@ -612,7 +628,7 @@ class Replica:
             await asyncio.sleep(RETRY_S)
             return
         self._lease = lease
-        self.continuity.fencing_token = max(self.continuity.fencing_token, lease.leadership.token)
+        self.continuity.record_election(lease.leadership.token)
         journal = Journal(
             self.log,
             lease.leadership,
@@ -635,6 +651,7 @@ class Replica:
             await journal.close()
             return
         self._journal = journal
+        self.freshness.on_leadership_started(lease)
         _log.info("acquired leadership", extra={"fencing_token": journal.fencing_token})
         if blocked_reason in PAUSE_REASONS:
             _log.info("writes paused for a domain move", extra={"reason": blocked_reason})
@@ -661,6 +678,8 @@ class Replica:
             # Stepping down during a normal shutdown does not warrant a warning.
             level = logging.WARNING if lease_lost.done() or journal.failed.done() else logging.INFO
             self._journal = self._lease = None
+            self.freshness.on_leadership_ended()
+            self._restore_check_due.set()
             try:
                 await journal.close()
             finally:  # A second cancellation can arrive during shutdown.

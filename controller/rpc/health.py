@@ -19,7 +19,7 @@ from souverix.trust.channels import ClientTls
 #: The service name for liveness probes, which decide whether to restart the process.
 LIVENESS = "liveness"
 
-#: Interval between freshness checks. Shorter than the resolution with which freshness is measured.
+#: Minimum interval between freshness checks. Shorter than the resolution with which freshness is measured.
 CHECK_INTERVAL_S = 1.0
 
 #: Timeout for a health check.
@@ -61,7 +61,7 @@ class HealthStatus:
     async def run(self) -> None:
         """Keeps the reported status up to date until cancelled."""
         while True:
-            await asyncio.sleep(CHECK_INTERVAL_S)
+            await asyncio.sleep(max(CHECK_INTERVAL_S, self._freshness.fresh_for_s))
             if self._reported_stale is not None and self._reported_stale != self._freshness.is_stale:
                 await self._publish()
 

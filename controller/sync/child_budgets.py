@@ -14,6 +14,7 @@ from functools import partial
 
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
+from controller.scheduling.polling import until_next_poll_s
 from controller.sync.driver import monotonic_ms, wall_ms
 from federation.sync.child_limits import ChildBudget, DataCategory, LimitMeasure, read_child_limit
 from souverix.files import write_durably
@@ -48,7 +49,7 @@ class ChildBudgets:
         """Saves the usage periodically, and once more when cancelled."""
         try:
             while True:
-                await asyncio.sleep(STORE_INTERVAL_S)
+                await asyncio.sleep(until_next_poll_s(STORE_INTERVAL_S))
                 await asyncio.to_thread(self._store, self._encode_usage())
         finally:
             self._store(self._encode_usage())

@@ -90,6 +90,9 @@ class SessionListener(Protocol):
     def on_session_started(self, driver: SessionDriver) -> None:
         """Called when the handshake is complete and the session starts exchanging events."""
 
+    def on_session_changed(self) -> None:
+        """Called when a session has caught up, stalled, recovered from a stall, or stopped exchanging events."""
+
     def on_in_sync_period_ended(self, peer: str, period: InSyncPeriod) -> None:
         """Called when a session that was in sync has stalled."""
 
@@ -221,6 +224,11 @@ class SessionDriver:
             return progress
         is_catching_up = self.in_sync_period is None and not self.session.heartbeats.is_peer_stalled
         return progress if is_catching_up else None
+
+    @property
+    def status(self) -> tuple[float | None, str]:
+        """The monotonic time since which the session has been in sync, or None, and why it has stalled, or ""."""
+        return self.in_sync_period.since_s if self.in_sync_period else None, self.stall
 
     def inherit_in_sync_period(self, previous_driver: SessionDriver) -> None:
         """Copies the in-sync period from the session that this one replaces, if both have the same peer replica."""
@@ -361,6 +369,7 @@ class SessionDriver:
             self._first_frame_s = now_s
         heartbeats = self.session.heartbeats
         has_backlog = heartbeats.peer_has_backlog and not self.session.peer_in_sync
+        previous_status = self.status
         self.stall = ""
         if heartbeats.is_peer_stalled:
             self.stall = "the peer cannot record node reports, or has exhausted its quota"
@@ -377,6 +386,8 @@ class SessionDriver:
         elif self.in_sync_period is None and now_s - self._first_frame_s >= AUTONOMOUS_AFTER_S and not has_backlog:
             # A busy link always has events in flight, so treat it as in sync once the peer has no backlog.
             self.in_sync_period = InSyncPeriod(now_s, now_s)
+        if self.status != previous_status:
+            self._links.on_session_changed()
 
     def start_tick(self) -> None:
         """Starts a task that runs the session's timers once."""
@@ -554,6 +565,7 @@ class SessionDriver:
     def _mark_closed(self) -> None:
         if not self._ended.is_set():
             self._ended.set()
+            self._links.on_session_changed()
             self.session.transport.close()
             self._may_have_frames.set()
 

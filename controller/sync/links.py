@@ -90,6 +90,8 @@ class Links:
         self.session_listeners: list[Callable[[], None]] = []
         #: The peers that have had a session closed. The link recorder empties this set.
         self.closed_peers: set[str] = set()
+        #: Set when a session starts, catches up, stalls or closes. The link recorder clears it.
+        self.changed = asyncio.Event()
         self._history: dict[str, _PeerHistory] = {}
         #: Each peer's most recent established session, retained after it closes for its acknowledged positions.
         self._last_session: dict[str, SyncSession] = {}
@@ -141,6 +143,7 @@ class Links:
 
     def on_session_closed(self, driver: SessionDriver, message: str, next_attempt_ms: int | None = None) -> None:
         """Unregisters a closed session. Forwarded writes that were pending on it fail with an unknown outcome."""
+        self.changed.set()
         if self.parent is driver:
             self.parent = None
         peer = driver.session.peer
@@ -195,6 +198,7 @@ class Links:
 
     def on_session_started(self, driver: SessionDriver) -> None:
         """Activates an established session. A child is also sent all upstream acknowledgements."""
+        self.changed.set()
         self._last_session[driver.session.peer] = driver.session
         self._blob_exchange.on_session_started(driver)
         self.sboms.on_session_started(driver)
@@ -216,6 +220,10 @@ class Links:
         for domain, vector in self._replica.durability.vectors().items():
             positions = {stream: vector[stream] for stream in streams if stream in vector}
             driver.forward_acknowledgement(domain, positions)
+
+    def on_session_changed(self) -> None:
+        """Wakes the link recorder."""
+        self.changed.set()
 
     def _close_replaced_session(self, previous_driver: SessionDriver, driver: SessionDriver) -> None:
         """Closes a child's previous session.

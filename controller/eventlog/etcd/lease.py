@@ -50,6 +50,7 @@ class Lease:
         self._connection = connection
         self.lease_id = lease_id
         self.ttl_s = ttl_s
+        self._renewed_s = sent_s
         self._valid_until_s = sent_s + ttl_s
         self._expiry_lock = threading.Lock()
         self._lost = asyncio.Event()
@@ -57,6 +58,11 @@ class Lease:
         self._calls: list[grpc.Call] = []
         # The loop's default executor could be busy with slow disk I/O.
         self._threads = ThreadPoolExecutor(PINGS_PER_TTL * ATTEMPTS_PER_PING, "etcd-lease")
+
+    @property
+    def age_s(self) -> float:
+        """Seconds since the last acknowledged keep-alive was sent."""
+        return now_s() - self._renewed_s
 
     @property
     def valid(self) -> bool:
@@ -187,3 +193,4 @@ class Lease:
                 self._valid_until_s = -math.inf
             elif now_s() < self._valid_until_s:
                 self._valid_until_s = max(self._valid_until_s, sent_s + reply.TTL)
+                self._renewed_s = max(self._renewed_s, sent_s)

@@ -32,14 +32,17 @@ def install(host: Host) -> None:
     host.run_on_leader(revoked_writes)
     host.signals.provide(RevokedUserWrites, revoked_writes.signals)
     addresses = [address for address in (config.listen.address, config.listen.user_address) if address]
-    host.run_always(CertificateReloader(authenticator, replica.changes, addresses))
+    reloader = CertificateReloader(authenticator, replica.changes, addresses)
+    host.run_always(reloader)
     if host.issuer is not None:
         key_monitor = CaKeyMonitor(host.issuer, authenticator.credentials)
         host.run_always(key_monitor)
         host.signals.provide(CaKeySignal, key_monitor.signals)
     renewal = None
     if host.issuer is not None and config.tls is not None and not config.tls.is_renewed_externally:
-        renewal = ControllerCertificateRenewer(host.issuer, authenticator.credentials, replica.keys.store)
+        renewal = ControllerCertificateRenewer(
+            host.issuer, authenticator.credentials, replica.keys, reloader.request_reload
+        )
         host.run_always(renewal)
     children = partial(get_child_controllers, config, host.replica.state)
     certificates = CertificateInventory(config, authenticator, renewal, children).current

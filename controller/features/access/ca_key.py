@@ -10,6 +10,7 @@ from contextlib import suppress
 from controller.fleet.attention.signals import CaKeySignal
 from controller.fleet.enrollment.errors import CaUnavailable
 from controller.pki.issuing import Issuer
+from controller.scheduling.polling import until_next_poll_s
 from souverix.pkcs11.keys import Pkcs11Key
 from souverix.trust.errors import KeyUnavailable
 from souverix.trust.files import ReloadedCredentials
@@ -43,7 +44,7 @@ class CaKeyMonitor:
                     _log.error("failed to sign with the CA key", extra={"error": logged_error})
                 else:
                     _log.info("CA key is available again")
-            await asyncio.sleep(CHECK_INTERVAL_S)
+            await asyncio.sleep(until_next_poll_s(CHECK_INTERVAL_S))
 
     def signals(self) -> Iterator[CaKeySignal]:
         """Yields a signal if the CA key currently has a problem."""

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.readmodel.changes import Changes
+from controller.scheduling.polling import wait_for_poll
 from controller.scheduling.steady_clock import utc_now
 from souverix.dial.dialer import Dialer, Unreachable
 from souverix.trust.ca import RENEWAL_OVERDUE_FRACTION, compute_renewal_time
@@ -19,9 +20,6 @@ _log = logging.getLogger(__name__)
 
 #: Timeout for fetching the certificate from one of this process's listeners, in seconds.
 PROBE_TIMEOUT_S = 5.0
-
-#: Interval between checks of the certificate files, in seconds. A check takes only microseconds.
-POLL_INTERVAL_S = 1.0
 
 #: Interval between repeated certificate expiry warnings, in seconds.
 WARN_INTERVAL_S = 3600.0
@@ -37,13 +35,18 @@ class CertificateReloader:
         self._addresses = addresses
         self._logged_problem = ""
         self._next_warning_s = 0.0
+        self._reload_requested = asyncio.Event()
+
+    def request_reload(self) -> None:
+        """Reloads the files without waiting for the next poll. Call this after replacing them."""
+        self._reload_requested.set()
 
     async def run(self) -> None:
         """Polls the certificate files and forwards commits to the authenticator until cancelled."""
         with self._changes.listen(self._authenticator.on_commit):
             while True:
                 self._warn_of_expiry()
-                await asyncio.sleep(POLL_INTERVAL_S)
+                await wait_for_poll(self._reload_requested)
                 if self._reload():
                     for address in self._addresses:
                         await self._probe(address)

@@ -31,6 +31,6 @@ def _install_fixes(host: Host) -> None:
     replica, matches = host.replica, host.get(LiveMatches)
     reviewer = ReleaseReviewer(replica.state, matches, host.get(FeedDistributor))
     replica.set_release_review(reviewer)
-    items = VulnerabilityItems(replica, host.get(LiveFeeds), matches, reviewer.findings)
+    items = VulnerabilityItems(replica, host.get(LiveFeeds), matches, reviewer.findings, host.signals.notify)
     host.run_always(items)
     host.signals.provide(VulnerabilitySignal, items.signals)

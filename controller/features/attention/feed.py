@@ -35,6 +35,7 @@ from controller.readmodel.row_groups import Rows
 from controller.replica.children import get_child_controllers
 from controller.replica.replica import Replica
 from controller.scheduling.deadline_queue import DeadlineQueue
+from controller.scheduling.polling import until_next_poll_s
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.scheduling.time_slices import TimeSlicer
 from controller.scheduling.work_queue import MAX_COUNTED_S, WorkQueue
@@ -47,7 +48,8 @@ from federation.state.applied import AppliedCommit
 #: Minimum interval between evaluation rounds, in seconds. Short enough that users notice no delay.
 PAUSE_S = 0.2
 
-#: Interval between probe runs, in seconds.
+#: Minimum interval between probe runs, in seconds. A commit, a changed signal or a reader triggers the next run.
+#: Without any of these, the probes run at the next poll.
 PROBE_INTERVAL_S = 2.0
 
 #: Interval between runs of slow probes, in seconds.
@@ -106,6 +108,10 @@ class AttentionFeed:
         self._paused_probes: dict[str, tuple[Iterator[Condition | None], list[Condition]]] = {}
         #: The slow probes whose inputs have not changed since their last run started.
         self._unchanged_probes: dict[str, Probe] = {}
+        #: The monotonic time from which each source of probes may run again. Slow probes are not listed.
+        self._probe_due_s: dict[str, float] = {}
+        #: The sources in `_probe_due_s` that nothing has triggered since their last run.
+        self._untriggered_probes: set[str] = set()
         #: Scheduled re-evaluations, with deadlines in milliseconds since the epoch.
         self._requeue_deadlines: DeadlineQueue[str] = DeadlineQueue()
         #: For each node check, the root domains of the subtrees in which it must run again.
@@ -116,6 +122,7 @@ class AttentionFeed:
         self._changed = asyncio.Event()
         #: Whether the initial evaluation has finished. Until then, an item's absence does not mean that it has ended.
         self.has_caught_up = False
+        signals.listeners.append(self._on_signal)
 
     @property
     def is_complete(self) -> bool:
@@ -164,18 +171,19 @@ class AttentionFeed:
                     await slices.pause(min(time.monotonic() - start_s, MAX_COUNTED_S))
 
     def _longest_wait_s(self) -> float:
-        """Returns the seconds until the next scheduled check, capped at the probe interval."""
+        """Returns the seconds until the next scheduled check, or until the next poll, because the clock can jump."""
         next_ms = min(self._requeue_deadlines.next_deadline() or math.inf, self._screening.next_due_ms)
         remaining_s = (next_ms - wall_clock_ms()) / 1000 if self.has_caught_up else 0.0
-        return min(max(0.0, remaining_s), PROBE_INTERVAL_S)
+        return min(max(0.0, remaining_s), until_next_poll_s())
 
     async def process_pending(self) -> None:
-        """Processes a limited amount of pending work, so that the calling RPC reflects recent commits."""
+        """Processes a limited amount of pending work, so that the calling RPC reflects recent commits and probes."""
         self._nodes.columns.mark_expired(wall_clock_ms())
         for _ in range(MAX_INLINE_SOURCES // SLICE):
             if not self._nodes.refresh_slice(SLICE):
                 break
             await asyncio.sleep(0)
+        self._sources.add_all(source for source, due_s in self._probe_due_s.items() if due_s <= time.monotonic())
         self._evaluate(islice(self._sources.pop_due(math.inf), MAX_INLINE_SOURCES), MAX_INLINE_SOURCES)
 
     async def wait_for_change(self, timeout_s: float) -> None:
@@ -197,6 +205,7 @@ class AttentionFeed:
 
     def _on_commit(self, applied: AppliedCommit) -> None:
         self._sources.add_all(self._evaluator.affected_sources(applied))
+        self._trigger_probes()
         for source, probe in list(self._unchanged_probes.items()):
             if applied.authority_changed or applied.select_keys(*probe.inputs):
                 del self._unchanged_probes[source]
@@ -210,6 +219,16 @@ class AttentionFeed:
             elif aspect == ATTENTION_MARK:
                 self.queue.touch(subject.partition("/")[2])
                 self._notify()
+
+    def _on_signal(self) -> None:
+        self._trigger_probes()
+        self._sources.wake()
+
+    def _trigger_probes(self) -> None:
+        """Schedules the probes to run as soon as their minimum interval allows."""
+        while self._untriggered_probes:
+            source = self._untriggered_probes.pop()
+            self._sources.add(source, max(PAUSE_S, self._probe_due_s[source] - time.monotonic()))
 
     def _on_rows(self, rows: Rows, change: NodeChange) -> None:
         self._screening.mark(rows, change)
@@ -324,7 +343,7 @@ class AttentionFeed:
         probes = self._probes[source]
         if probes[0].inputs and source not in self._paused_probes:
             if source in self._unchanged_probes:
-                self._sources.add(source, SLOW_PROBE_INTERVAL_S)
+                self._schedule_probes(source)
                 return None
             self._unchanged_probes[source] = probes[0]
         steps, conditions = self._paused_probes.pop(source, (self._iter_probe_steps(probes, now_ms), []))
@@ -338,15 +357,25 @@ class AttentionFeed:
         except Exception:
             self._unchanged_probes.pop(source, None)  # The retry must not be skipped.
             raise
-        self._sources.add(source, self._compute_probe_interval_s(probes[0].cadence))
+        self._schedule_probes(source)
         return CheckResult(tuple(conditions))
+
+    def _schedule_probes(self, source: str) -> None:
+        cadence = self._probes[source][0].cadence
+        if cadence is Cadence.SLOW:
+            self._sources.add(source, until_next_poll_s(SLOW_PROBE_INTERVAL_S))
+            return
+        interval_s = self._compute_probe_interval_s(cadence)
+        self._probe_due_s[source] = time.monotonic() + interval_s
+        self._untriggered_probes.add(source)
+        self._sources.add(source, max(interval_s, until_next_poll_s()))
 
     def _compute_probe_interval_s(self, cadence: Cadence) -> float:
         if cadence is Cadence.PER_PEER:
             children = get_child_controllers(self._replica.config, self._state)
             interval_s = len(children) / PROBED_PEERS_PER_S
             return min(max(PROBE_INTERVAL_S, interval_s), SLOW_PROBE_INTERVAL_S)
-        return SLOW_PROBE_INTERVAL_S if cadence is Cadence.SLOW else PROBE_INTERVAL_S
+        return PROBE_INTERVAL_S
 
     def _iter_probe_steps(self, probes: list[Probe], now_ms: int) -> Iterator[Condition | None]:
         context = ProbeContext(self._replica, cache(self._peers), self._signals, self._limits, now_ms)

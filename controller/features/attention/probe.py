@@ -41,7 +41,7 @@ RunProbe = Callable[[ProbeContext], Iterable[Condition | None]]
 class Cadence(enum.Enum):
     """How often a probe runs."""
 
-    #: Every two seconds.
+    #: Every ten seconds, and every two seconds while there are commits or the attention queue is being read.
     REGULAR = "probes"
     #: Every thirty seconds.
     SLOW = "slow probes"

@@ -15,6 +15,7 @@ from controller.features.domains.lag_history import Lag, LagHistory
 from controller.replica.journal import Journal
 from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
+from controller.scheduling.polling import until_next_poll_s
 from controller.scheduling.sliced_scan import iter_in_slices
 from controller.sync.peer_view import PeerView
 from federation.events.identifiers import is_valid_id
@@ -60,7 +61,7 @@ class LagRecorder:
                 if problem and problem != logged_error:
                     _log.warning("failed to store the replication lag", extra={"error": problem})
                 logged_error = problem
-                await asyncio.sleep(POLL_INTERVAL_S)
+                await asyncio.sleep(until_next_poll_s(POLL_INTERVAL_S))
         finally:
             self.latest = {}
 

@@ -18,13 +18,11 @@ from controller.eventlog.errors import LogError
 from controller.fleet.audit.entries import write_audit
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
+from controller.scheduling.polling import until_next_poll_s
 from souverix.trust.certificates import certificate_identity, fingerprint, parse_pem, to_pem
 from souverix.trust.errors import CertificateRejected
 from souverix.trust.files import write_file
 from souverix.v1 import audit_pb2
-
-#: Interval between scans of the data directory, in seconds.
-POLL_INTERVAL_S = 5.0
 
 _PATTERN = "issued-user-*.pem"
 
@@ -53,7 +51,7 @@ class IssuedUserAudit:
                     record = self._build_audit_record(parse_pem(path.read_bytes())[0])
                     await journal.submit(partial(write_audit, record=record, domain=domain))
                     path.unlink()
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await asyncio.sleep(until_next_poll_s())
 
     def _build_audit_record(self, certificate: x509.Certificate) -> audit_pb2.AuditRecord:
         identity = certificate_identity(certificate)

@@ -24,14 +24,14 @@ from controller.fleet.revocation.nodes import build_node_revocation
 from controller.fleet.state_view import StateView, find_conflicted_aspects, get_resource_name
 from controller.fleet.twin.node import find_node
 from controller.replica.reconciler import Reconciler, ReconcileResult
-from federation.events.aspects import COMMAND, LIFECYCLE
+from federation.events.aspects import COMMAND, LIFECYCLE, PLACEMENT
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.state.scan import StateScan
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, command_pb2, lifecycle_pb2
 
-#: Seconds between checks for command results.
+#: Seconds between checks for command results, while any node is decommissioning.
 POLL_INTERVAL_S = 2.0
 
 #: The queue key that triggers a scan of all nodes. Other keys are node subjects ("nodes/{id}").
@@ -61,7 +61,9 @@ class DecommissionReconciler(Reconciler[str]):
         self.queue.add(_ALL_NODES)
 
     def on_commit(self, applied: AppliedCommit) -> None:
-        """Queues the nodes whose lifecycle state a commit changed. The periodic scan covers authority transfers."""
+        """Queues the nodes whose lifecycle state a commit changed. A scan follows, and covers authority transfers."""
+        if applied.authority_changed or applied.select_keys(LIFECYCLE, PLACEMENT):
+            self.queue.add(_ALL_NODES, POLL_INTERVAL_S)
         for key in applied.select_keys(LIFECYCLE):
             if self.has_authority(key.domain):
                 self.queue.add(key.subject)
@@ -69,12 +71,14 @@ class DecommissionReconciler(Reconciler[str]):
     async def reconcile(self, key: str) -> ReconcileResult:
         """Advances one node's decommissioning, or queues all decommissioning nodes if `key` is `_ALL_NODES`."""
         if key == _ALL_NODES:
-            columns = self.replica.nodes.columns
+            nodes = self.replica.nodes
+            columns = nodes.columns
             phase = lifecycle_pb2.LIFECYCLE_PHASE_DECOMMISSIONING
             mask = columns.column("present") & (columns.column("phase") == phase)
             for subject in columns.subjects(np.flatnonzero(mask)):
                 self.queue.add(subject)
-            return POLL_INTERVAL_S
+            is_complete = nodes.has_caught_up and not nodes.freshness().pending
+            return None if is_complete and not mask.any() else POLL_INTERVAL_S
         is_due = self._plan_action(StateScan(self.state), key) is not None
         return partial(self._advance, subject=key) if is_due else None
 

@@ -25,6 +25,7 @@ from controller.fleet.twin.node import find_node
 from controller.readmodel.columns import NodeColumns
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
+from controller.scheduling.polling import until_next_poll_s
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import DOMAIN_SPEC, LIFECYCLE
 from federation.events.identifiers import Key
@@ -111,7 +112,7 @@ class QuarantineReconciler(Reconciler[str]):
         """Quarantines one node if necessary, or scans all nodes if `key` is `_ALL_NODES`."""
         if key == _ALL_NODES:
             self._requeue_all()
-            return POLL_INTERVAL_S
+            return until_next_poll_s(POLL_INTERVAL_S)
         is_due = self._plan_quarantine(StateScan(self.state), key) is not None
         return partial(self._quarantine, subject=key) if is_due else None
 

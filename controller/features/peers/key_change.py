@@ -9,6 +9,7 @@ from controller.fleet.recovery import may_lack_own_events
 from controller.pki.key_sharing import POLL_INTERVAL_S
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
+from controller.scheduling.polling import until_next_poll_s
 from federation.events.aspects import GENESIS, KEY_GRANT, KEY_RETIREMENT, LOG_ROLLED_BACK
 from federation.events.incarnations import FIRST_INCARNATION, get_generation, is_restored
 from federation.rules.keys import KEY_UNKNOWN
@@ -67,7 +68,8 @@ class KeyChangeReconciler(Reconciler[str]):
         if key == _SHARED_KEYS:
             await replica.keys.reconcile(replica.journal())
             replica.refresh_signing_key()
-            return POLL_INTERVAL_S
+            is_settled = replica.keys.is_record_current and not replica.signing_blocked
+            return until_next_poll_s() if is_settled else POLL_INTERVAL_S
         if self._find_lost_grants():
             return self._rewrite_lost_grants
         if replica.signing_blocked or not self._find_key_to_retire():

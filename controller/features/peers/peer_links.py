@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import time
 from collections.abc import Mapping
 from functools import partial
@@ -25,6 +26,7 @@ from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.replica.retrying_commits import commit
 from controller.scheduling.deadline_queue import DeadlineQueue
+from controller.scheduling.polling import until_next_poll_s, wait_for_poll
 from controller.scheduling.sliced_scan import iter_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.links import Links
@@ -34,8 +36,9 @@ from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import records_pb2
 
-#: Seconds between checks of the sync sessions. This is precise enough for all connectivity thresholds.
-POLL_INTERVAL_S = 1.0
+#: Seconds for which changes accumulate before they are recorded. This is precise enough for all connectivity
+#: thresholds.
+BATCH_INTERVAL_S = 1.0
 
 #: Maximum link changes per commit. Every child has its own stream, so every change needs a signature.
 LINKS_PER_COMMIT = 64
@@ -59,6 +62,7 @@ class PeerLinkRecorder:
         #: The domain of each registered child.
         self._children: Mapping[str, str] = {}
         self._has_tree_changed = True
+        replica.build_listeners.append(links.changed.set)
 
     async def run(self, journal: Journal) -> None:
         """Records link changes until cancelled. A previous leader's records stay valid until a change is detected."""
@@ -82,9 +86,16 @@ class PeerLinkRecorder:
                 for start in range(0, len(changes), LINKS_PER_COMMIT):
                     batch = changes[start : start + LINKS_PER_COMMIT]
                     await commit(journal, partial(self._write, changes=batch))
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(POLL_INTERVAL_S):
-                        await self._links.schedules.synced.wait()
+                await self._wait_for_changes()
+
+    async def _wait_for_changes(self) -> None:
+        """Waits until a link may have changed, and then for the end of the batch interval or of a periodic sync."""
+        due_in_s = (self._checks.next_deadline() or math.inf) - time.monotonic()
+        if due_in_s <= 0 or await wait_for_poll(self._links.changed, max(due_in_s, BATCH_INTERVAL_S)):
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(until_next_poll_s(BATCH_INTERVAL_S)):
+                    await self._links.schedules.synced.wait()
+            self._links.changed.clear()
 
     async def _publish_build(self, journal: Journal, *, has_contact: bool) -> None:
         """Publishes this controller's build at its first contact with a peer, and whenever the build changes."""
@@ -111,16 +122,16 @@ class PeerLinkRecorder:
         for _, subject, aspect in applied.non_node_keys():
             if aspect in (PEER_LINK, CHILD_LEADER):
                 self._checks.put(subject.removeprefix("controllers/"), time.monotonic())
+                self._links.changed.set()
             elif aspect == EXISTENCE and subject.startswith("domains/"):
                 self._has_tree_changed = True
+        if self._has_tree_changed:
+            self._links.changed.set()
 
     def _find_changed_sessions(self) -> set[str]:
         """Returns the peers whose session has started, caught up, stalled or closed, and notifies the listeners."""
         peers, self._links.closed_peers = self._links.closed_peers, set()
-        sessions = {
-            peer: (driver.in_sync_period.since_s if driver.in_sync_period else None, driver.stall)
-            for peer, driver in self._links.get_active_sessions().items()
-        }
+        sessions = {peer: driver.status for peer, driver in self._links.get_active_sessions().items()}
         if sessions != self._sessions:
             peers.update(peer for peer, _ in sessions.items() ^ self._sessions.items())
             self._sessions = sessions

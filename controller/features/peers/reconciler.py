@@ -16,6 +16,7 @@ from controller.fleet.audit.entries import add_conflict_changes, write_audit
 from controller.fleet.pending_audit import PendingAudit
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
+from controller.scheduling.polling import until_next_poll_s
 from federation.events.aspects import AUTHORITY_RELEASE, CONFLICT
 from federation.events.identifiers import Dot, Key, Origin
 from federation.events.merge import WIN_EXPLANATIONS
@@ -142,7 +143,7 @@ class FederationReconciler(Reconciler[str]):
         return find_pending_timestamp_caps(self.state, self._own_domain, self._latest_ms())
 
     def _cap_timestamps(self) -> ReconcileResult:
-        return self._write_caps if self._find_pending_caps() else CLOCK_CHECK_INTERVAL_S
+        return self._write_caps if self._find_pending_caps() else until_next_poll_s(CLOCK_CHECK_INTERVAL_S)
 
     def _write_caps(self, proposal: Proposal) -> None:
         """Writes the records that cap future-dated event timestamps, until the commit is full."""

@@ -19,12 +19,14 @@ from controller.eventlog.etcd_replicas import EtcdReplicas
 from controller.fleet.attention.signals import AvailabilitySignal
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.replica import Replica
+from controller.scheduling.polling import until_next_poll_s
 from controller.telemetry import catalogue
 from souverix.etcdrpc.etcdrpc_pb2 import Member
 from souverix.v1 import replica_pb2
 from souverix.v1.replica_pb2 import LIVENESS_DOWN, LIVENESS_UP, ListReplicasResponse
 
-POLL_INTERVAL_S = 5.0
+#: Interval between checks while a replica or etcd is failing, so that an outage is timed more precisely.
+RECHECK_INTERVAL_S = 5.0
 
 #: Timeout after which etcd is considered unreachable. Shorter than the default client timeout.
 READ_TIMEOUT_S = 5.0
@@ -58,7 +60,8 @@ class AvailabilityMonitor:
                 except LogError:
                     self._endpoints = {}
             await self.observe()
-            await asyncio.sleep(POLL_INTERVAL_S)
+            is_healthy = self._is_current and not self._down_since_s
+            await asyncio.sleep(until_next_poll_s() if is_healthy else RECHECK_INTERVAL_S)
 
     async def observe(self) -> ListReplicasResponse:
         """Returns the status of all replicas. If etcd is unreachable, their liveness is reported as unknown."""

@@ -25,6 +25,7 @@ from controller.pki.key_store import CA_ENTRY
 from controller.readmodel.store.snapshots import LocalStore, SnapshotError
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.replica import REPLAY_READ_BYTES, Replica
+from controller.scheduling.polling import wait_for_poll
 from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.content.replicated_payloads import ReplicatedPayloads, sort_deletions_first
 from controller.sync.feeds import FeedExchange
@@ -40,7 +41,7 @@ from souverix.trust.keys import new_tls_key
 
 _log = logging.getLogger(__name__)
 
-#: Interval between replica directory reads and between connection attempts, in seconds.
+#: Interval between attempts to read the replica directory or to connect, in seconds.
 INTERVAL_S = 1.0
 
 #: Delay before downloading content again after it could not be stored, in seconds.
@@ -93,16 +94,21 @@ class ContentReplicator:
         """Runs one replication task per store for each other replica in the directory, until cancelled."""
         await self._replica.wait_until_replayed()
         followers: dict[tuple[str, str, int], asyncio.Task[None]] = {}
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._backfill_archive())
-            while True:
-                with suppress(LogError):  # An unavailable log store is reported elsewhere.
-                    peers = await self._refresh_peers()
+        directory_changed = asyncio.Event()
+        with self._directory.listen(directory_changed.set):
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._backfill_archive())
+                while True:
+                    try:
+                        peers = await self._refresh_peers()
+                    except LogError:  # An unavailable log store is reported elsewhere.
+                        await asyncio.sleep(INTERVAL_S)
+                        continue
                     desired_keys = {(*peer, store) for peer in peers.items() for store in _STORES}
                     await cancel_and_wait(*map(followers.pop, followers.keys() - desired_keys))
                     for key in desired_keys - followers.keys():
                         followers[key] = tasks.create_task(self._follow(*key))
-                await asyncio.sleep(INTERVAL_S)
+                    await wait_for_poll(directory_changed)
 
     async def discover_peers(self) -> None:
         """Discovers the other replicas before serving starts, so that even the first upload waits for replication."""

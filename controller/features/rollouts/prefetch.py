@@ -31,6 +31,7 @@ from controller.readmodel.columns import Interner
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
+from controller.scheduling.polling import until_next_poll_s
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events import aspects
 from federation.state.applied import AppliedCommit
@@ -38,7 +39,7 @@ from souverix.agent.v1 import action_pb2, nodelink_pb2
 from souverix.payloads.errors import PayloadError, PayloadUnavailable
 from souverix.payloads.transfers import MAX_READERS, Payloads
 
-#: The interval between prefetch passes.
+#: The interval between prefetch passes, while there may be something to prefetch.
 PASS_S: Final = 1.0
 
 #: Maximum number of nodes to evaluate per pass, rollout and domain. A node takes about half a millisecond.
@@ -92,6 +93,8 @@ class ReleasePrefetcher:
         #: When to fetch each required payload, in monotonic seconds, or None if it has been fetched.
         self._due_s: dict[str, float | None] = {}
         self._notified_nodes: set[str] = set()
+        self._wake_event = asyncio.Event()
+        links.drift_corrector.on_withheld = self._wake_event.set
 
     async def run(self, _: Journal) -> None:
         """Runs until cancelled."""
@@ -101,7 +104,10 @@ class ReleasePrefetcher:
         with self._replica.changes.listen(self.on_commit):
             async with asyncio.TaskGroup() as tasks:
                 while True:
-                    await asyncio.sleep(PASS_S)
+                    while self._is_idle:
+                        self._wake_event.clear()
+                        await self._wake_event.wait()
+                    await asyncio.sleep(until_next_poll_s(PASS_S))
                     try:
                         await self.run_pass()
                     except Exception:  # noqa: BLE001 rollouts continue without prefetching
@@ -109,6 +115,10 @@ class ReleasePrefetcher:
                         await asyncio.sleep(SLOW_RETRY_S)
                     if self._due_s and (fetch_task is None or fetch_task.done()):
                         fetch_task = tasks.create_task(self.fetch_due())
+
+    @property
+    def _is_idle(self) -> bool:
+        return not (self._plans or self._unscanned_domains or self._withheld or self._due_s or self._notified_nodes)
 
     def on_commit(self, applied: AppliedCommit) -> None:
         """Invalidates the cached results that a commit affects."""
@@ -120,6 +130,8 @@ class ReleasePrefetcher:
                 domain_rollout.domain
             ):
                 self._plans.setdefault(domain_rollout)
+        if self._plans or self._unscanned_domains:
+            self._wake_event.set()
         if self._plans:
             if any(map(affects_assignments, applied.non_node_keys())):
                 self._plans = dict.fromkeys(self._plans)

@@ -18,6 +18,13 @@ class Signals:
 
     def __init__(self) -> None:
         self._providers: dict[type, list[Callable[[], Iterable[Any]]]] = defaultdict(list)
+        #: Called by `notify`.
+        self.listeners: list[Callable[[], None]] = []
+
+    def notify(self) -> None:
+        """Announces that a signal has changed. Without this, a change is noticed by the next poll."""
+        for listener in self.listeners:
+            listener()
 
     def provide(self, signal_type: type[S], provider: Callable[[], Iterable[S]]) -> None:
         """Registers a provider. `provider` returns the provider's current signals and must not block."""

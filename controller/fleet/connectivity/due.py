@@ -36,6 +36,23 @@ def find_due_evidence(columns: Columns, limits: Columns, now_s: float) -> tuple[
 
     Each array in `limits` has either a single threshold for all rows, or one threshold per row.
     """
+    mode, is_linked = columns["mode"], ~np.isnan(columns["linked_at"])
+    is_live, is_delayed = mode == Mode.LIVE, mode == Mode.DELAYED
+    high_latency, low_latency = _detect_latency_changes(columns, limits, is_linked, is_live, is_delayed, now_s)
+    return (
+        *_find_timeouts(columns, limits, now_s),
+        (LinkEvidence.ROUND_TRIP_LONG, high_latency),
+        (LinkEvidence.ROUND_TRIP_SHORT, low_latency),
+    )
+
+
+def has_timer_due_by(columns: Columns, limits: Columns, time_s: float) -> bool:
+    """Returns whether a node's timer may expire by the monotonic time `time_s`, unless its link changes first."""
+    is_latency_settling = not np.isnan(columns["rtt_crossed_at"]).all()
+    return is_latency_settling or any(rows.any() for _, rows in _find_timeouts(columns, limits, time_s))
+
+
+def _find_timeouts(columns: Columns, limits: Columns, now_s: float) -> tuple[tuple[LinkEvidence, Mask], ...]:
     mode = columns["mode"]
     is_linked = ~np.isnan(columns["linked_at"])
     disconnected_s = now_s - columns["disconnected_at"]
@@ -50,14 +67,11 @@ def find_due_evidence(columns: Columns, limits: Columns, now_s: float) -> tuple[
     silent = ~is_linked & (mode == Mode.AUTONOMOUS) & (silent_s >= limits["disconnected_after_s"])
     has_scheduled_connection = edge_cached & ~np.isnan(columns["expected_at"])
     is_prolonged = has_scheduled_connection & (now_s - columns["linked_at"] >= limits["steady_after_s"])
-    high_latency, low_latency = _detect_latency_changes(columns, limits, is_linked, is_live, is_delayed, now_s)
     return (
         (LinkEvidence.LOST, is_lost),
         (LinkEvidence.CONNECTION_OVERDUE, overdue),
         (LinkEvidence.SILENT_TOO_LONG, silent),
         (LinkEvidence.CONNECTION_PROLONGED, is_prolonged),
-        (LinkEvidence.ROUND_TRIP_LONG, high_latency),
-        (LinkEvidence.ROUND_TRIP_SHORT, low_latency),
     )
 
 

@@ -1,20 +1,25 @@
 """A columnar table of each node's link measurements and current mode. Heartbeats only update this table.
 
-Each node has one row. A periodic sweep checks all rows for timeouts (see `due.py`). Callers pass times in monotonic
-seconds. NaN means "never" or "not measured".
+Each node has one row. A sweep checks all rows for timeouts (see `due.py`), and the table tracks whether another sweep is
+needed. Callers pass times in monotonic seconds. NaN means "never" or "not measured".
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, fields
 from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from controller.fleet.connectivity.due import estimate_connect_s, find_due_evidence, format_measurement
+from controller.fleet.connectivity.due import (
+    estimate_connect_s,
+    find_due_evidence,
+    format_measurement,
+    has_timer_due_by,
+)
 from controller.fleet.connectivity.schedule import grace_s
 from controller.fleet.connectivity.spectrum import TRANSITIONS, LinkEvidence, Mode, Thresholds
 from controller.fleet.connectivity.timing import LinkTiming
@@ -127,6 +132,10 @@ class ConnectivityTable:
         self._columns: dict[str, npt.NDArray[Any]] = {}
         #: Incremented whenever a row may be reused for another node, which invalidates cached row numbers.
         self.layout_version = 0
+        #: Whether a link has changed since the last sweep started, or that sweep has found a timer within its horizon.
+        self.needs_sweep = False
+        #: Called when `needs_sweep` becomes true.
+        self.on_sweep_needed: Callable[[], None] = lambda: None
         self.clear()
 
     def __len__(self) -> int:
@@ -155,6 +164,8 @@ class ConnectivityTable:
     def _set_profiles(self, profiles: list[Thresholds]) -> None:
         """Stores the per-domain thresholds, and converts them to arrays for vectorized checks."""
         self._profiles = profiles
+        #: A round-trip time that stays below this value crosses no threshold.
+        self._low_rtt_s = min(profile.delayed_rtt_s * profile.live_rtt_share for profile in profiles)
         self._limits = {
             field.name: np.array([getattr(profile, field.name) for profile in profiles], np.float64)
             for field in fields(Thresholds)
@@ -211,6 +222,7 @@ class ConnectivityTable:
             self._reset(row)
             self._nodes[row] = ""
             self._free_rows.append(row)
+            self._request_sweep()
 
     # Link events.
 
@@ -281,6 +293,8 @@ class ConnectivityTable:
             columns["rtt"][row] = (
                 rtt_s if math.isnan(previous_rtt) else previous_rtt + self._rtt_weight * (rtt_s - previous_rtt)
             )
+            if not (previous_rtt < self._low_rtt_s and rtt_s < self._low_rtt_s):
+                self._request_sweep()
         self._set_backlog(row, backlog, now_s)
 
     def find_rows(self, nodes: Iterable[str]) -> npt.NDArray[np.int64]:
@@ -310,6 +324,8 @@ class ConnectivityTable:
             previous_rtts = columns["rtt"][measured_rows]
             smoothed_rtts = previous_rtts + self._rtt_weight * (new_rtts - previous_rtts)
             columns["rtt"][measured_rows] = np.where(np.isnan(previous_rtts), new_rtts, smoothed_rtts)
+            if not (self.needs_sweep or (np.maximum(previous_rtts, new_rtts) < self._low_rtt_s).all()):
+                self._request_sweep()
         columns["backlog"][rows] = backlogs
         columns["in_sync_at"][rows[backlogs == 0]] = now_s
 
@@ -373,6 +389,7 @@ class ConnectivityTable:
         if row is None:
             return None
         columns = self._columns
+        self._request_sweep()
         columns["linked_at"][row] = _NAN
         columns["disconnected_at"][row] = now_s
         columns["rtt_crossed_at"][row] = _NAN
@@ -389,14 +406,18 @@ class ConnectivityTable:
 
     # Sweeps and queries.
 
-    def sweep(self, now_s: float) -> Iterator[list[ModeChange]]:
-        """Applies time-based mode changes and yields them in batches. The table may be modified between batches."""
+    def sweep(self, now_s: float, horizon_s: float = 0.0) -> Iterator[list[ModeChange]]:
+        """Applies time-based mode changes and yields them in batches. The table may be modified between batches.
+
+        Unless `needs_sweep` is true afterwards, no further change is due for `horizon_s` seconds.
+        """
+        self.needs_sweep = False
         first_row = 0
         while first_row < len(self._nodes):
-            yield self._sweep_rows(first_row, min(first_row + SWEEP_BATCH_ROWS, len(self._nodes)), now_s)
+            yield self._sweep_rows(first_row, min(first_row + SWEEP_BATCH_ROWS, len(self._nodes)), now_s, horizon_s)
             first_row += SWEEP_BATCH_ROWS
 
-    def _sweep_rows(self, first_row: int, end_row: int, now_s: float) -> list[ModeChange]:
+    def _sweep_rows(self, first_row: int, end_row: int, now_s: float, horizon_s: float) -> list[ModeChange]:
         """Applies the time-based mode changes to the rows in the range [first, end)."""
         columns = {name: column[first_row:end_row] for name, column in self._columns.items()}
         limits = self._limits
@@ -412,7 +433,14 @@ class ConnectivityTable:
                 change = self._transition(row, evidence, text, now_s)
                 if change is not None:
                     changes.append(change)
+        if not self.needs_sweep and has_timer_due_by(columns, limits, now_s + horizon_s):
+            self._request_sweep()
         return changes
+
+    def _request_sweep(self) -> None:
+        if not self.needs_sweep:
+            self.needs_sweep = True
+            self.on_sweep_needed()
 
     def get_measurements(self, node: str, now_s: float) -> LinkMeasurements | None:
         """Returns a node's link measurements, or None if the node is not in the table."""
@@ -464,6 +492,7 @@ class ConnectivityTable:
         transition = TRANSITIONS.get((previous_mode, evidence))
         if transition is None:
             return None
+        self._request_sweep()
         columns["mode"][row] = transition.to
         columns["rtt_crossed_at"][row] = _NAN
         if evidence is LinkEvidence.CONNECTION_PROLONGED:
@@ -498,6 +527,7 @@ class ConnectivityTable:
         columns["overdue_at"][row] = max(expected_s, earliest_s) + allowed_delay_s
 
     def _get_or_add_row(self, node: str, domain: str) -> int:
+        self._request_sweep()
         row = self._rows.get(node)
         if row is None:
             row = self._free_rows.pop() if self._free_rows else self._new_row()

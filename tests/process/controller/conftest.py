@@ -12,6 +12,7 @@ from controller.features.lifecycle.reconciler import LifecycleReconciler
 from controller.nodelink import connectivity
 from controller.replica import continuity
 from controller.rpc import watches
+from controller.scheduling import polling
 from tests.unit.conftest import _clock_for_coroutines
 from tests.unit.controller.conftest import root
 
@@ -27,6 +28,7 @@ PAUSES_S: tuple[tuple[object, str, float], ...] = (
     (quarantine, "POLL_INTERVAL_S", 0.05),
     (connectivity, "SWEEP_INTERVAL_S", 0.1),
     (continuity, "LAST_SEEN_HEAD_INTERVAL_S", 0.1),
+    (polling, "POLL_INTERVAL_S", 0.5),
     (watches, "POLL_INTERVAL_S", 0.1),
 )
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import shlex
 import time
-from collections.abc import Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from typing import Any, Final
 
 from controller.features.advisories.feeds.live import LiveFeeds
@@ -61,9 +61,20 @@ _QUEUE_KEY: Final = "items"
 
 
 class VulnerabilityItems:
-    """Computes a replica's vulnerability attention items. Start `run` as a background task before use."""
+    """Computes a replica's vulnerability attention items. Start `run` as a background task before use.
 
-    def __init__(self, replica: Replica, feeds: LiveFeeds, matches: LiveMatches, load_findings: FindingsLoader) -> None:
+    `on_change` is called when the result of `signals` has changed.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        feeds: LiveFeeds,
+        matches: LiveMatches,
+        load_findings: FindingsLoader,
+        on_change: Callable[[], None],
+    ) -> None:
+        self._on_change = on_change
         self._replica, self._feeds, self._matches, self._load_findings = replica, feeds, matches, load_findings
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
         self._queue: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
@@ -85,6 +96,7 @@ class VulnerabilityItems:
         """Refreshes the items periodically until cancelled."""
         await self._replica.wait_until_replayed()
         await self._feeds.loaded.wait()
+        self._on_change()
         has_changed = asyncio.Event()
         with self._feeds.listen(lambda _: has_changed.set()):
             if not self._feeds.current:
@@ -129,6 +141,7 @@ class VulnerabilityItems:
             )
             await asyncio.sleep(0)
         self._signal = VulnerabilitySignal(items, self._selection.may_exist)
+        self._on_change()
         await self._store.save(self._selection.iter_unresolved(), columns.ids)
         self._suggestion_revision = None if fix_finder.has_missing_sboms else inputs
 

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from datetime import timedelta
 from pathlib import Path
+from unittest.mock import Mock
 
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -42,7 +43,7 @@ def held_by(files: TrustFiles, data_dir: Path | None = None) -> tuple[Certificat
     if data_dir is not None:
         store = KeyStore(data_dir)
         issuer = Issuer(CaSection(), DOMAIN, authenticator, store)
-        renewal = ControllerCertificateRenewer(issuer, authenticator.credentials, store)
+        renewal = ControllerCertificateRenewer(issuer, authenticator.credentials, Mock(store=store), lambda: None)
     return CertificateInventory(config, authenticator, renewal, dict), authenticator
 
 

@@ -13,6 +13,7 @@ from controller.auth.client_identity import CertificateAuthenticator
 from controller.features.access import certificates
 from controller.features.access.certificates import CertificateReloader
 from controller.readmodel.changes import Changes
+from controller.scheduling import polling
 from souverix.trust.ca import compute_renewal_time
 from souverix.trust.certificates import fingerprint
 from souverix.trust.channels import ListenerTls
@@ -41,7 +42,7 @@ class ReloadingListener:
 async def reloading_listener(
     certificate_tree: CertificateTree, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[ReloadingListener]:
-    monkeypatch.setattr(certificates, "POLL_INTERVAL_S", 0.01)
+    monkeypatch.setattr(polling, "POLL_INTERVAL_S", 0.01)
     credentials = ReloadedCredentials(certificate_tree.controller("global"))
     authenticator = CertificateAuthenticator(credentials, root_controller().state)
     server = grpc.aio.server()

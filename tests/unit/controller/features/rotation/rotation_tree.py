@@ -37,10 +37,9 @@ PLANS = [
 ]
 WHO_AM_I = access_pb2.WhoAmIRequest()
 INTERVALS = (
-    "controller.features.access.certificates.POLL_INTERVAL_S",
     "controller.features.rotation.users.WRITE_INTERVAL_S",
     "controller.features.rotation.reconciler.SEARCH_INTERVAL_S",
-    "controller.pki.renewal.CHECK_INTERVAL_S",
+    "controller.pki.renewal.RETRY_S",
     "controller.scheduling.work_queue.RETRY_S",
 )
 
