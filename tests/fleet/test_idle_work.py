@@ -1,20 +1,25 @@
-"""Guards against timers whose cost grows with history, or faster than the number of children.
+"""Guards against timers that fire often, or whose cost grows with history or faster than the number of children.
 
 Work is measured in executed lines of Python, which does not depend on the speed of the machine.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 
 import pytest
 
 from tests.fleet.fleet import Fleet
 from tests.fleet.work import count_lines
+from tests.support.fakes.memory_channel import current_machine
 from tests.unit.controller.telemetry.recorded import RecordingTelemetry
 
 #: A multiple of the intervals of all frequent timers.
 PERIOD_S = 60
+
+#: An idle leader needs about five timers per second. One more poll with an interval of a second exceeds this limit.
+MAX_TIMERS_PER_S = 5.5
 
 
 @pytest.fixture(autouse=True)
@@ -39,6 +44,22 @@ def find_growth(before: Counter[str], after: Counter[str], factor: float) -> dic
         for function, count in after.items()
         if count > 1.25 * factor * before[function] + 500
     }
+
+
+def test_idle_controller_fires_few_timers(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    zone = fleet.add_controller("zone")
+    fleet.add_node("n1", zone)
+    fleet.advance(seconds=30)
+    timers: Counter[object] = Counter()
+
+    def run_timer(timer: asyncio.TimerHandle) -> None:
+        timers[timer._context.get(current_machine)] += 1  # type: ignore[attr-defined]  # noqa: SLF001
+        asyncio.Handle._run(timer)  # noqa: SLF001 asyncio has no hook for timers
+
+    monkeypatch.setattr(asyncio.TimerHandle, "_run", run_timer)
+    fleet.advance(seconds=PERIOD_S)
+
+    assert 0 < timers[zone] / PERIOD_S <= MAX_TIMERS_PER_S
 
 
 def test_idle_work_is_at_most_linear_in_the_number_of_children(fleet: Fleet) -> None:

@@ -1,7 +1,7 @@
 """A columnar table of each node's link measurements and current mode. Heartbeats only update this table.
 
-Each node has one row. A sweep checks all rows for timeouts (see `due.py`), and the table tracks whether another sweep is
-needed. Callers pass times in monotonic seconds. NaN means "never" or "not measured".
+Each node has one row. A sweep checks all rows for timeouts (see `due.py`), and the table tracks whether another sweep
+is needed. Callers pass times in monotonic seconds. NaN means "never" or "not measured".
 """
 
 from __future__ import annotations

@@ -14,8 +14,8 @@ import pytest
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.renewal import RenewalService
-from controller.pki import renewal
 from controller.rpc.calls import as_rejection
+from controller.scheduling import polling
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import CERTIFICATE_AUTHORITY
 from souverix.agent.v1 import renewal_pb2
@@ -161,7 +161,7 @@ async def renewed_by(zone: EnrollmentHarness) -> Credentials:
 
 
 async def test_controller_renews_its_future_dated_certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(renewal, "CHECK_INTERVAL_S", 0.1)
+    monkeypatch.setattr(polling, "POLL_INTERVAL_S", 0.1)
     async with serve_enrollment(create_enrollment_files(tmp_path / "federation")) as zone:
         certificates, ahead = zone.federation.certificates, utc_now() + 6 * DAY
         own = certificates.issue(DOMAIN, Kind.CONTROLLER, "global-control", at=ahead, lifetime=7 * DAY)
@@ -238,7 +238,7 @@ async def test_renewals_are_rate_limited(zone: EnrollmentHarness) -> None:
 async def test_controller_renews_its_own_certificate_and_follows_a_replaced_ca(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(renewal, "CHECK_INTERVAL_S", 0.1)
+    monkeypatch.setattr(polling, "POLL_INTERVAL_S", 0.1)
     async with serve_enrollment(create_enrollment_files(tmp_path / "federation")) as zone:
         certificates = zone.federation.certificates
         address = zone.federation.address(DOMAIN)

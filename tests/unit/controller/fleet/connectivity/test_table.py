@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import pytest
 from hypothesis import given
@@ -468,3 +468,22 @@ def test_sliced_sweep_finds_all_due_changes_while_the_table_grows() -> None:
     table.restore("late", "zone", Mode.LIVE, 0.0, None, 0.0, gone)
     [rest] = parts
     assert [change.node for change in rest] == [f"n{SWEEP_BATCH_ROWS + 5}", "late"]
+
+
+@given(st.lists(st.tuples(st.sampled_from(["connect", "schedule", "disconnect", 0.1, 0.8, 20.0]), st.integers(0, 70))))
+def test_skipping_unneeded_sweeps_delays_no_change(steps: list[tuple[str | float, int]]) -> None:
+    limits, horizon_s, now_s = replace(LIMITS, disconnected_after_s=50.0), 10, 0
+    eager, lazy = ConnectivityTable(limits), ConnectivityTable(limits)
+    for step, pause_s in steps:
+        for table in (eager, lazy):
+            if isinstance(step, float):
+                table.record_heartbeat("n1", step, 0, now_s)
+            elif step == "disconnect":
+                table.record_disconnect("n1", LOST, now_s, stopped=False)
+            else:
+                table.record_connect("n1", "zone", 0, now_s, interval_s=20.0 if step == "schedule" else 0.0)
+        for _ in range(pause_s):
+            now_s += 1
+            is_due = lazy.needs_sweep or now_s % horizon_s == 0
+            changes = [change for part in lazy.sweep(now_s, horizon_s) for change in part] if is_due else []
+            assert changes == swept(eager, now_s)
