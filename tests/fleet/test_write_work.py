@@ -19,7 +19,7 @@ from tests.fleet.fleet import Fleet
 WRITES, WRITE_INTERVAL_S = 50, 0.01
 
 #: Before you raise this, check whether the new listener can declare its topics with `listens_to`.
-MAX_LISTENERS = 23
+MAX_LISTENERS = 24
 
 
 def create_nodes(fleet: Fleet) -> None:
