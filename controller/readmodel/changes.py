@@ -8,6 +8,7 @@ from contextlib import contextmanager
 
 from controller.errors.exceptions import SlowWatcher
 from federation.state.applied import AppliedCommit
+from federation.state.listeners import Listeners
 
 #: Maximum number of commits that a watcher may fall behind: two seconds at 1,000 commits per second. A watcher that
 #: exceeds this must resume from its last token.
@@ -59,11 +60,11 @@ class Changes:
         self._subscriptions: set[Subscription] = set()
         self._computed_listeners: set[Callable[[AppliedCommit], None]] = set()
         #: Listeners run in registration order, so a listener may depend on earlier listeners.
-        self._listeners: dict[Callable[[AppliedCommit], None], None] = {}
+        self._listeners: Listeners[None] = Listeners()
 
     def publish(self, applied_commit: AppliedCommit) -> None:
-        """Sends a commit to all watchers and listeners."""
-        for listener in self._listeners:
+        """Sends a commit to all watchers, and to the listeners that it concerns."""
+        for listener in self._listeners.select(applied_commit):
             listener(applied_commit)
         for subscription in self._subscriptions:
             subscription.offer(applied_commit)
@@ -80,18 +81,18 @@ class Changes:
 
     @contextmanager
     def listen(self, listener: Callable[[AppliedCommit], None], *, include_computed: bool = False) -> Iterator[None]:
-        """Calls `listener` for every commit until the block exits.
+        """Calls `listener` for every commit, or for those that it declares with `listens_to`, until the block exits.
 
         The listener must be fast, must not raise, and must not add or remove listeners. If `include_computed` is set,
         it also receives changes to computed values, such as drift.
         """
-        self._listeners[listener] = None
+        self._listeners.add(listener)
         if include_computed:
             self._computed_listeners.add(listener)
         try:
             yield
         finally:
-            self._listeners.pop(listener, None)
+            self._listeners.discard(listener)
             self._computed_listeners.discard(listener)
 
     @contextmanager

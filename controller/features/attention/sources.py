@@ -6,7 +6,8 @@ A source is the unit of evaluation. It combines a check's name with its target, 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import wraps
 from typing import Final
 
 from controller.features.attention.catalogue import find_declarations
@@ -22,6 +23,7 @@ from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
 from federation.events.identifiers import Lane
 from federation.state.applied import AppliedCommit
+from federation.state.listeners import Listeners
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
 
@@ -35,6 +37,16 @@ _NODE_CHECKS_BY_PREFIX: Final = {
     "nodes": NODE_CHECKS,
     **{f"{check.source_prefix}nodes": [check] for check in NODE_CHECKS},
 }
+
+
+def _create_listener(name: str, tracker: Tracker) -> Callable[[AppliedCommit], Iterable[str]]:
+    """Returns a listener that has the tracker's topics, and returns the full names of its affected sources."""
+
+    @wraps(tracker.affected_sources)
+    def list_sources(applied: AppliedCommit) -> list[str]:
+        return [f"{name}/{source}" for source in tracker.affected_sources(applied)]
+
+    return list_sources
 
 
 class SourceEvaluator:
@@ -51,6 +63,9 @@ class SourceEvaluator:
         self._context = CheckContext(state_view, limits, own_domain, 0, count_nodes)
         self._history = history
         self._trackers: dict[str, Tracker] = {cls.__name__: cls(state_view) for cls in _TRACKERS}
+        self._listeners: Listeners[Iterable[str]] = Listeners()
+        for name, tracker in self._trackers.items():
+            self._listeners.add(_create_listener(name, tracker))
         self.start_slice(0)
 
     def start_slice(self, now_ms: int) -> None:
@@ -90,9 +105,8 @@ class SourceEvaluator:
         if applied.authority_domains:
             for domain in tree.list_related(applied.authority_domains):
                 yield from (f"{name}/{domain}" for name in _DOMAIN_CHECKS)
-        for name, tracker in self._trackers.items():
-            for source in tracker.affected_sources(applied):
-                yield f"{name}/{source}"
+        for listener in self._listeners.select(applied):
+            yield from listener(applied)
 
     def iter_resource_sources(self) -> Iterator[str]:
         """Yields the sources of all trackers and subject checks."""

@@ -25,10 +25,11 @@ from controller.fleet.twin.node import find_node
 from controller.readmodel.columns import NodeColumns
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
+from controller.scheduling.polling import until_next_poll_s
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import DOMAIN_SPEC, LIFECYCLE
 from federation.events.identifiers import Key
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, Topic, listens_to
 from federation.state.scan import StateScan
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, domain_pb2, node_pb2
@@ -102,16 +103,16 @@ class QuarantineReconciler(Reconciler[str]):
         self._breaches, self._rules = RuleBreaches(), None
         self.queue.add(_ALL_NODES)
 
+    @listens_to(Topic.AUTHORITY_CHANGES, DOMAIN_SPEC)
     def on_commit(self, applied: AppliedCommit) -> None:
         """Invalidates the cached quarantine rules if a domain spec or authority record changed."""
-        if applied.authority_changed or applied.select_keys(DOMAIN_SPEC):
-            self._rules = None
+        self._rules = None
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """Quarantines one node if necessary, or scans all nodes if `key` is `_ALL_NODES`."""
         if key == _ALL_NODES:
             self._requeue_all()
-            return POLL_INTERVAL_S
+            return until_next_poll_s(POLL_INTERVAL_S)
         is_due = self._plan_quarantine(StateScan(self.state), key) is not None
         return partial(self._quarantine, subject=key) if is_due else None
 

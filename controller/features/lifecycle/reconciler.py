@@ -29,7 +29,7 @@ from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
 from federation.events.identifiers import Key
-from federation.state.applied import AppliedCommit
+from federation.state.applied import AppliedCommit, Topic, listens_to
 from federation.state.scan import StateScan
 from federation.writes.proposal import Proposal
 
@@ -68,6 +68,7 @@ class LifecycleReconciler(Reconciler[str]):
         self._domains = frozenset()
         self._refresh_domains()
 
+    @listens_to(Topic.AUTHORITY_CHANGES, *TRIGGER_ASPECTS)
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues the nodes whose lifecycle, connectivity or report changed in a way that may trigger a transition."""
         if applied.authority_changed:
@@ -79,14 +80,14 @@ class LifecycleReconciler(Reconciler[str]):
         )
 
     def _needs_evaluation(self, domain: str, subject: str) -> bool:
-        """Returns whether a node needs to be evaluated. Healthy, active nodes are skipped."""
+        """Returns whether a node needs to be evaluated. Skips healthy, active nodes and those never seen."""
         if subject in self._timers:
             return True
         if (flags := self.state.table.mark(domain, subject)) is not None:
             return bool(flags & MAY_TRANSITION)
         report = self.state.winner(Key(domain, subject, ACTUAL_STATE))
         if report is None:
-            return True
+            return bool(self.state.siblings(Key(domain, subject, LINK_STATE)))
         lifecycle = LIFECYCLE.read(self.state, domain, subject)
         return lifecycle is None or not is_stable(lifecycle, report.unchecked_body())
 
