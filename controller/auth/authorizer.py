@@ -72,8 +72,6 @@ class Authorizer:
         ):
             self._grants = None
             self.version += 1
-        elif applied_commit.authority_changed:
-            self._grants = None  # Its cached verdicts must not survive any control event.
 
     def authorize(self, method: str, request: Any, caller: Caller) -> None:
         """Raises `AccessDenied` unless the caller may make the request.

@@ -16,9 +16,6 @@ from souverix.v1 import access_pb2
 
 ROLE_BINDING = ResourceKind(access_pb2.RoleBinding, "bindings", aspects.ROLE_BINDING)
 
-#: Number of answers that `Grants.has_role` keeps. A write asks the same question at several stages.
-MAX_CACHED_VERDICTS = 256
-
 
 class Grant(NamedTuple):
     """A role in a domain and all its descendants."""
@@ -56,13 +53,12 @@ def read_bindings(state_view: StateView) -> Iterator[tuple[str, Grant]]:
 
 
 class Grants:
-    """A snapshot of the grants of all principals. It must not outlive a change to the domain tree."""
+    """A snapshot of the grants of all principals."""
 
     def __init__(self, members: Iterable[tuple[str, Grant]], authority: AuthorityTable, root: str) -> None:
         self._authority = authority
         self._root = root
         self._by_member: dict[str, list[Grant]] = {}
-        self._verdicts: dict[tuple[Principal, Role, str], bool] = {}
         for member, grant in members:
             self._by_member.setdefault(member, []).append(grant)
 
@@ -95,14 +91,10 @@ class Grants:
 
     def has_role(self, principal: Principal, role: Role, domain: str) -> bool:
         """Returns whether the principal has `role`, or a role that includes it, in `domain`."""
-        if (principal, role, domain) not in self._verdicts:
-            if len(self._verdicts) >= MAX_CACHED_VERDICTS:
-                self._verdicts.clear()
-            self._verdicts[principal, role, domain] = any(
-                grant.role.includes(role) and self._authority.is_within(domain, grant.domain)
-                for grant in self.for_principal(principal)
-            )
-        return self._verdicts[principal, role, domain]
+        return any(
+            grant.role.includes(role) and self._authority.is_within(domain, grant.domain)
+            for grant in self.for_principal(principal)
+        )
 
     def _intersect(self, first: str | None, second: str) -> str | None:
         """Returns the root of the intersection of two subtrees, or None if they are disjoint."""

@@ -5,13 +5,11 @@ bindings.
 from __future__ import annotations
 
 from typing import Any
-from unittest.mock import patch
 
 import pytest
 from google.protobuf import descriptor_pool, message_factory
 
 from controller.auth.authorizer import Authorizer
-from controller.auth.bindings import MAX_CACHED_VERDICTS
 from controller.auth.caller import Caller
 from controller.auth.methods import METHODS, READ_METHODS, AccessRule
 from controller.auth.roles import BINDABLE_ROLES, Role
@@ -20,7 +18,6 @@ from controller.errors.exceptions import AccessDenied
 from controller.fleet.state_view import timestamp
 from federation.events.aspects import EXISTENCE, PLACEMENT, ROLE_BINDING
 from federation.events.identifiers import Aspect
-from federation.state.applied import AppliedCommit
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import access_pb2
 from tests.support.fakes.memory_controller import ROOT, MemoryController, root_controller
@@ -60,19 +57,6 @@ class Federation:
 @pytest.fixture
 def federation() -> Federation:
     return Federation()
-
-
-def test_cached_role_checks_are_bounded_and_end_with_a_control_event(federation: Federation) -> None:
-    authorizer = federation.authorizer
-    grants = authorizer.grants()
-    with patch.object(grants, "for_principal", wraps=grants.for_principal) as for_principal:
-        for number in (0, *range(MAX_CACHED_VERDICTS + 1), 0):
-            assert not authorizer.allows(Role.VIEWER, Caller(f"user:u{number}", "peer", None), ZONE)
-    assert for_principal.call_count == MAX_CACHED_VERDICTS + 2
-
-    authorizer.on_commit(AppliedCommit(0, authority_changed=True))
-
-    assert authorizer.grants() is not grants
 
 
 def request_of(method: str, domain: str) -> Any:
