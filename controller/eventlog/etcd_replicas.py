@@ -110,10 +110,10 @@ class EtcdReplicas:
             with suppress(etcd_errors.EtcdError):
                 revision = (await self._etcd.range(key)).header.revision
                 notify()
-                async with aclosing(self._etcd.watch(key, range_end, start_revision=revision + 1)) as batches:
-                    async for events in batches:
-                        if events:
-                            notify()
+                changes = self._etcd.watch(key, range_end, start_revision=revision + 1, reports_idle=False)
+                async with aclosing(changes):
+                    async for _ in changes:
+                        notify()
             notify()
             await asyncio.sleep(WATCH_RETRY_S)
 

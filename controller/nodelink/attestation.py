@@ -38,6 +38,7 @@ from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.replica.retrying_commits import commit
 from controller.scheduling.deadline_queue import DeadlineQueue
+from controller.scheduling.polling import until_next_poll_s
 from federation.events.aspects import (
     ARTIFACT,
     ARTIFACT_VERDICT,
@@ -138,7 +139,7 @@ class AttestationScheduler:
                 self._send_due_challenges(now_s)
                 submissions = self._collect_timeouts(now_s) + self._verify_responses()
                 if now_s >= next_sweep_s:
-                    next_sweep_s, self._released_programs = now_s + SWEEP_INTERVAL_S, None
+                    next_sweep_s, self._released_programs = now_s + until_next_poll_s(SWEEP_INTERVAL_S), None
                     submissions += self._collect_expired()
                 await self._commit_results(journal, submissions)
                 if rejections := self._rejections.drain():

@@ -13,6 +13,7 @@ from controller.eventlog.errors import LogLost
 from controller.eventlog.etcd.access import EtcdAccess, EtcdPassword
 from controller.eventlog.etcd.client import Etcd
 from controller.eventlog.etcd_log import EtcdLog
+from controller.scheduling import polling
 from souverix.v1.policy_pb2 import WatchPoliciesRequest
 from souverix.v1.policy_pb2_grpc import PolicyServiceStub
 from tests.contract.restore import RestoreContract, RunningReplica, Start, write
@@ -131,8 +132,9 @@ class TestEtcdRestore(RestoreContract):
 
     @pytest.mark.parametrize("elected", ["before the announcement", "after the announcement"])
     async def test_a_leader_that_cannot_notice_the_restore_adopts_the_new_incarnation(
-        self, store: EtcdStore, start: Start, elected: str
+        self, store: EtcdStore, start: Start, monkeypatch: pytest.MonkeyPatch, elected: str
     ) -> None:
+        monkeypatch.setattr(polling, "POLL_INTERVAL_S", 3600)  # The leader must not need its idle poll.
         unaware = await start("r1")
         await write("before", unaware)
         await store.save("snapshot")  # The restore revives this leader's lease.

@@ -114,14 +114,14 @@ class Etcd(EtcdConnection):
         return await self.call(lambda member: member.maintenance.Status, pb.StatusRequest(), write=False)
 
     def watch(
-        self, key: bytes, range_end: bytes = b"", *, start_revision: int
+        self, key: bytes, range_end: bytes = b"", *, start_revision: int, reports_idle: bool = True
     ) -> AsyncGenerator[Sequence[pb.Event], None]:
         """Yield each change to the key range exactly once and in order, starting at `start_revision`.
 
-        An idle watch yields an empty batch every few seconds. Raises Compacted, and EtcdUnavailable if the watch is
-        interrupted.
+        With `reports_idle`, an idle watch yields an empty batch every few seconds. Raises Compacted, and
+        EtcdUnavailable if the watch is interrupted.
         """
-        return watch(self, key, range_end, start_revision)
+        return watch(self, key, range_end, start_revision, reports_idle=reports_idle)
 
     async def grant(self, ttl_s: int) -> Lease:
         """Create a lease with a TTL of at least `ttl_s` seconds. Call `Lease.keep_alive` to start renewing it.

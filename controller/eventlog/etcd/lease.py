@@ -22,6 +22,7 @@ import grpc
 
 from controller.eventlog.etcd.connection import EtcdConnection, MemberChannel, Metadata, RetryBackoff
 from controller.eventlog.etcd.errors import AccessDenied, EtcdError, NoResponse, TokenStale, translate_error
+from controller.scheduling.polling import until_next_poll_s
 from souverix.etcdrpc import etcdrpc_pb2 as pb
 from souverix.tasks import spawn
 
@@ -101,7 +102,8 @@ class Lease:
         backoff = RetryBackoff(max_s=attempt_s)
         try:
             while self.valid:
-                next_ping_s = time.monotonic() + interval_s
+                # A replica has two leases. Renewing them together saves wake-ups, and one of gRPC's threads.
+                next_ping_s = time.monotonic() + until_next_poll_s(interval_s)
                 try:
                     await self._ping(min(attempt_s, self._remaining_s()))
                     backoff.reset()

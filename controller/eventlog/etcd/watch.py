@@ -24,7 +24,7 @@ IDLE_INTERVAL_S = 3.0
 
 
 async def watch(
-    connection: EtcdConnection, key: bytes, range_end: bytes, start_revision: int
+    connection: EtcdConnection, key: bytes, range_end: bytes, start_revision: int, *, reports_idle: bool = True
 ) -> AsyncGenerator[Sequence[pb.Event], None]:
     """Implements `Etcd.watch`. Raises `Compacted` and `EtcdUnavailable`.
 
@@ -33,6 +33,7 @@ async def watch(
         key: The key to watch, or the start of the range.
         range_end: The exclusive end of the range, or empty to watch a single key.
         start_revision: The first revision to report.
+        reports_idle: Whether to yield an empty batch after `IDLE_INTERVAL_S` without a change.
     """
     request = pb.WatchCreateRequest(key=key, range_end=range_end, start_revision=start_revision, fragment=True)
     member = await connection.get_member(time.monotonic() + CALL_TIMEOUT_S)
@@ -43,7 +44,7 @@ async def watch(
             # Cancelling a read cancels the whole call, so the timeout must leave the read running.
             read_task = asyncio.ensure_future(call.read())
             try:
-                while not (await asyncio.wait({read_task}, timeout=IDLE_INTERVAL_S))[0]:
+                while not (await asyncio.wait({read_task}, timeout=IDLE_INTERVAL_S if reports_idle else None))[0]:
                     yield ()
             finally:
                 read_task.cancel()
