@@ -51,6 +51,8 @@ class ReplicaReconciler:
                         for listener in self._listeners:
                             listener(addresses)
                     is_settled = etcd is None or not self._has_own_cluster or await _promote_learners(etcd, replicas)
+                if etcd is None:  # No other replica can join.
+                    await asyncio.Event().wait()
                 await wait_for_poll(directory_changed, math.inf if is_settled else INTERVAL_S)
 
 

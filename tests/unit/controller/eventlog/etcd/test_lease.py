@@ -65,7 +65,7 @@ async def test_late_reply_with_zero_ttl_reports_the_loss_immediately(
     lease = Lease(connection, 7, TTL_S, lease_module.now_s())
     lease.keep_alive()
     lost = asyncio.create_task(lease.lost())
-    await clock.advance(seconds=TTL_S / 3 + 0.1)
+    await clock.advance(seconds=TTL_S / 3 - 0.1)
     assert submit.call_count == 2
     assert not lost.done()
 
