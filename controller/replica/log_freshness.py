@@ -34,6 +34,9 @@ POLL_INTERVAL_S = 1.0
 #: Age at which a replica's state is considered stale. An etcd leader election or member replacement takes less time.
 STALE_AFTER_S = 10.0
 
+#: How long after a watch's bookmark the leader does not count as idle, so that the next bookmark has a recent time.
+WATCHED_FOR_S = 30.0
+
 #: Number of polls that are remembered, to tell how far behind a watch is. They cover at least two hours.
 MAX_REMEMBERED_POLLS = 7200
 
@@ -58,6 +61,7 @@ class LogFreshness:
         self._is_leader = is_leader
         self._in_sync_s = time.monotonic()
         self._lease: LeadershipLease | None = None
+        self._watched_until_s = 0.0
         self._wake_event = asyncio.Event()
         self._scopes: set[asyncio.Timeout] = set()
         #: Pairs of (Unix time in ms, offset), oldest first. All commits made before the time precede the offset.
@@ -95,8 +99,8 @@ class LogFreshness:
 
     def find_as_of_time(self, next_offset: int) -> Timestamp | None:
         """Returns the latest time at which the log had no commit at or after `next_offset`, or None if unknown."""
-        if self._is_leader() and next_offset >= self._state.next_offset:
-            return timestamp(wall_clock_ms() - int(self._unconfirmed_s * 1000))
+        self._watched_until_s = time.monotonic() + WATCHED_FOR_S
+        self._wake_event.set()
         for time_ms, offset in reversed(self._polls):
             if offset <= next_offset:
                 return timestamp(time_ms)
@@ -131,12 +135,12 @@ class LogFreshness:
                     self._expire_scopes()
                 else:
                     _log.info("event log reachable again")
-            is_idle_leader = self._is_leader() and self._state.next_offset == polled_offset
-            if not is_idle_leader or await self._wait_while_idle():
+            is_idle = self._state.next_offset == polled_offset and time.monotonic() > self._watched_until_s
+            if not (is_idle and self._is_leader()) or await self._wait_while_idle():
                 await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _wait_while_idle(self) -> bool:
-        """Waits for the next idle poll. Returns True if a commit or the end of the leadership term came first."""
+        """Waits for the next idle poll. Returns True if a commit, a bookmark or the loss of leadership came first."""
         with self._changes.listen(lambda _: self._wake_event.set()):
             return await wait_for_poll(self._wake_event)
 
