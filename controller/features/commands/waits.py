@@ -154,8 +154,11 @@ class DeliveryForecaster:
             time_ms = schedule.first_after(time_ms)
         ids, unscheduled_count = self._snapshot.columns.ids, len(nodes)
         rows = ids.find_rows(nodes).astype(np.int64)
-        for row in rows[self._snapshot.column("mode", rows) == Mode.EDGE_CACHED].tolist():
-            link = LINK_STATE.read(self._state, domain, f"nodes/{ids.get_id(row)}")
+        subjects = self._snapshot.columns.subjects(rows[self._snapshot.column("mode", rows) == Mode.EDGE_CACHED])
+        # The node index lags under a stream of commits, and a missed schedule would let the command expire too early.
+        unindexed_subjects = filter(self._replica.nodes.is_dirty, (f"nodes/{node}" for node in nodes))
+        for subject in {*subjects, *unindexed_subjects}:
+            link = LINK_STATE.read(self._state, domain, subject)
             if link is not None and (connection_schedule := get_node_schedule(link)) is not None:
                 unscheduled_count -= 1
                 # The delivery is still pending, so the node did not receive it during its last connection.
