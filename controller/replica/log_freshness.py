@@ -140,9 +140,10 @@ class LogFreshness:
                 await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _wait_while_idle(self) -> bool:
-        """Waits for the next idle poll. Returns True if a commit, a bookmark or the loss of leadership came first."""
+        """Waits for the next idle poll or the loss of leadership. Returns True if a commit or bookmark came first."""
         with self._changes.listen(lambda _: self._wake_event.set()):
-            return await wait_for_poll(self._wake_event)
+            # A former leader must poll at once, because its last poll and lease renewal can both be almost stale.
+            return await wait_for_poll(self._wake_event) and self._is_leader()
 
     @contextlib.asynccontextmanager
     async def abort_if_stale(self) -> AsyncIterator[None]:
