@@ -89,9 +89,9 @@ class WriteContext(NamedTuple):
     request_id: str = ""
     #: Digest of the request's method and content; empty without a request_id.
     request_digest: bytes = b""
-    #: Validates the events drafted so far. A batch calls this after each item, so that items can fail individually.
+    #: Validates the events since a savepoint. A batch calls this after each item, so that items can fail individually.
     #: None for writes that do not come from a client.
-    check_rules: Callable[[WriteContext], None] | None = None
+    check_rules: Callable[[WriteContext, Savepoint], None] | None = None
     #: True if the controller is disconnected from its parent and is restricted by its autonomy flags.
     is_autonomy_restricted: bool = False
     #: Adds details to the write's audit entry that are not evident from its events.

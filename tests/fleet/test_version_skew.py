@@ -22,6 +22,7 @@ from federation.events.identifiers import Key, Lane
 from federation.writes.proposal import Proposal
 from souverix.node.main import main as souverix_node
 from souverix.trust.certificates import to_der
+from souverix.trust.secret_values import REDACTED_PREFIX
 from souverix.v1 import command_pb2, controller_pb2, endorsement_pb2, job_pb2, node_pb2, policy_pb2, replica_pb2
 from souverix.version import VERSION
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
@@ -285,6 +286,22 @@ def test_the_items_of_a_batch_are_checked_separately(fleet: Fleet, assign_level_
 
     results = fleet.root.api.BatchUpdateNodes(request).results
     assert [result.status.reason for result in results] == ["", "VERSION_SKEW"]
+
+
+def test_a_rejected_item_does_not_exempt_the_next_from_admission(
+    fleet: Fleet, assign_level_2: Callable[[str], None]
+) -> None:
+    fleet.root.ctl("create node first")
+    fleet.root.ctl("create node second")
+    assign_level_2("tags")
+    request = node_pb2.BatchUpdateNodesRequest()
+    request.items.add(node={"name": "nodes/first", "spec": {"tags": ["edge"]}})
+    desired_state = {"components": {"app": {"configuration": {"password": f"{REDACTED_PREFIX}0"}}}}
+    request.items.add(node={"name": "nodes/second", "desired_state": desired_state})
+
+    first, second = fleet.root.api.BatchUpdateNodes(request).results
+    assert first.status.reason == "VERSION_SKEW"
+    assert "is a placeholder from a watch" in second.status.message
 
 
 def import_key(fleet: Fleet, fingerprint: str, *tags: str) -> None:

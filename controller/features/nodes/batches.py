@@ -228,7 +228,7 @@ def _decide_item(change: NodeWrite, context: WriteContext) -> None:
     context = context._replace(author=context.author and context.author._replace(request=change.request))
     change.decide(context)
     if context.check_rules is not None:
-        context.check_rules(context)
+        context.check_rules(context, savepoint)
     context.check_skew(savepoint)
 
 

@@ -54,7 +54,7 @@ from federation.events.aspects import (
 )
 from federation.events.identifiers import Aspect, Key
 from federation.rules.authority import AutonomyPermission
-from federation.writes.proposal import Proposal
+from federation.writes.proposal import Proposal, Savepoint
 from souverix.internal.v1 import aspect_pb2
 
 #: An admission check, which rejects a change by raising a `FederationError`.
@@ -178,13 +178,15 @@ class AdmissionChecker:
         self._granted_roles: set[tuple[Role, str]] = set()
         self._memoized_values: dict[Hashable, Any] = {}
 
-    def __call__(self, context: WriteContext) -> None:
-        """Checks the writes drafted since the last successful call.
+    def __call__(self, context: WriteContext, since: Savepoint | None = None) -> None:
+        """Checks the writes drafted after `since`, or by default since the last successful call.
+
+        A batch must pass the start of each item, because it may have reverted an earlier item that passed this check.
 
         Raises `FederationError` on rejection, in which case the caller must revert those writes.
         """
         proposal = context.proposal
-        state_before = ProposalSnapshot(proposal, self._checked_mark)
+        state_before = ProposalSnapshot(proposal, since or self._checked_mark)
         for key in dict.fromkeys(_iter_changed_keys(proposal, state_before)):
             rule = RULES[key.aspect]
             self._require_role(rule.role, key, proposal)
