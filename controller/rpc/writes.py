@@ -16,7 +16,7 @@ from controller.replica.writes import ForwardedWriteResult, LocalWriteResult, Wr
 from controller.rpc.admission.severity_checks import ReviewNeeded
 from controller.rpc.admission.table import AdmissionChecker
 from controller.rpc.request_fields import check_enums, check_selections
-from controller.rpc.template_checks import check_templates
+from controller.rpc.template_checks import TemplateChecker
 from controller.sync.autonomy import is_autonomy_restricted
 from federation.errors import AuthorityError, WrongState
 from federation.state.state import FederationState
@@ -33,6 +33,7 @@ async def write(
     fill_response: Callable[[StateView, Any], None] = lambda state_view, reply: None,
     *,
     needs_authority: bool = True,
+    template_checker: TemplateChecker | None = None,
 ) -> Any:
     """Commits a write locally or forwards it to the master-of-record, and returns the response.
 
@@ -49,6 +50,7 @@ async def write(
             admission rules in `admission/table.py`.
         fill_response: Populates the response from the state after the write.
         needs_authority: If False, the write is committed locally, regardless of the master-of-record.
+        template_checker: The checker that has already seen parts of the request, if any.
 
     Raises:
         FederationError: If the write is rejected.
@@ -58,7 +60,7 @@ async def write(
     """
     check_enums(request)
     check_selections(request)
-    await check_templates(request)
+    await (template_checker or TemplateChecker()).check(request)
     reply, previewed = create_response(request), False
     reviews: dict[ReviewedRelease, str] = {}
 

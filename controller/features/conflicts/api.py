@@ -22,7 +22,7 @@ from controller.rpc.missed_writes import MissedWrites
 from controller.rpc.paging import paginate
 from controller.rpc.scopes import domain_filter, retired_since
 from controller.rpc.services import ServicePart
-from controller.rpc.template_checks import check_templates
+from controller.rpc.template_checks import TemplateChecker
 from controller.rpc.watches import Watch, to_watch_response
 from controller.rpc.writes import write
 from federation.errors import InvalidField, InvalidWrite, NotFound, WrongState
@@ -151,7 +151,7 @@ class ConflictService(ServicePart):
         conflict_id, key = self._find_conflict(request.name)
         comparison, merged_value = await compare_conflict(self._replica, conflict_id)
         if merged_value is not None:
-            await check_templates(merged_value)
+            await TemplateChecker().check(merged_value)
 
         # Raise blockers only inside the write: the request may be a retry, or may be forwarded to a controller that
         # retains more history.

@@ -34,6 +34,7 @@ from controller.replica.writes import (
 from controller.rpc.host import Host
 from controller.rpc.request_fields import check_enums
 from controller.rpc.services import ServicePart
+from controller.rpc.template_checks import TemplateChecker
 from controller.rpc.writes import write
 from federation.errors import FederationError, InvalidField, InvalidWrite
 from federation.events.names import format_event_name
@@ -128,6 +129,10 @@ class NodeBatches(ServicePart):
 
     async def _submit(self, batch: Any, caller: Caller, items: list[_BatchItem], rejections: _Rejections) -> None:
         """Writes one domain's items, fills in their results, and appends rejected items to `rejections`."""
+        template_checker = TemplateChecker()
+        items = await _select_valid_templates(items, template_checker, rejections)
+        if not items:
+            return
         domain = items[0].change.domain
         request = batch
         if len(items) < len(batch.items):
@@ -185,13 +190,11 @@ class NodeBatches(ServicePart):
                 first_subject if len(items) == 1 else f"domains/{domain}/nodes ({len(items)} items)",
                 decide,
                 fill_reply,
+                template_checker=template_checker,
             )
         except (FederationError, ServiceError, ForwardedStatus) as error:
-            for change, result in items:
-                result.status.CopyFrom(to_item_status(error))
-                result.name = change.subject
-                if isinstance(error, FederationError):
-                    rejections.append((error, change.request))
+            for item in items:
+                _fail_item(item, error, rejections)
             return
         repeated_receipts: dict[str, receipt_pb2.WriteReceipt] = {}
         for (change, result), item_result in zip(items, reply.results, strict=True):
@@ -219,6 +222,34 @@ class NodeBatches(ServicePart):
             receipt.commit_offset = outcome.offset
             receipt.durable_at.append(self._replica.config.controller.domain)
         return receipt
+
+
+async def _select_valid_templates(
+    items: list[_BatchItem], checker: TemplateChecker, rejections: _Rejections
+) -> list[_BatchItem]:
+    """Returns the items whose templates are valid, and fails the others."""
+    valid_items = []
+    for index, item in enumerate(items):
+        try:
+            await checker.check(item.change.request)
+        except InvalidWrite as error:
+            _fail_item(item, error, rejections)
+        except ServiceError as error:
+            # The renderer has failed, and every further attempt could take as long as its timeout.
+            for unchecked_item in items[index:]:
+                _fail_item(unchecked_item, error, rejections)
+            break
+        else:
+            valid_items.append(item)
+    return valid_items
+
+
+def _fail_item(item: _BatchItem, error: Exception, rejections: _Rejections) -> None:
+    """Sets an item's result to `error`, and appends the item to `rejections` if this controller has rejected it."""
+    item.result.status.CopyFrom(to_item_status(error))
+    item.result.name = item.change.subject
+    if isinstance(error, FederationError):
+        rejections.append((error, item.change.request))
 
 
 def _decide_item(change: NodeWrite, context: WriteContext) -> None:

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -11,6 +12,8 @@ from controller.replica.writes import ForwardedWriteResult, LocalWriteResult, Wr
 from federation.events.aspects import DESIRED_STATE, EXISTENCE
 from federation.events.identifiers import Key
 from souverix.internal.v1 import records_pb2
+from souverix.settings.config_files import FILES_KEY
+from souverix.templates.rendering import check
 from souverix.v1 import authority_pb2, node_pb2
 from tests.support.builders.components import app
 from tests.unit.controller.harness import Controller
@@ -68,6 +71,27 @@ async def test_items_succeed_and_fail_independently(root: Controller) -> None:
     winner = state.winner(Key("global", "nodes/n2", DESIRED_STATE))
     assert winner is not None
     assert winner.body().components["app"].target_version == "v1"
+
+
+@pytest.mark.parametrize(
+    "templates", [["{{ 1 }}", "{{", "{{ 1 }}", "{{"], ["{{", "{{"]], ids=["some invalid", "all invalid"]
+)
+async def test_an_invalid_template_fails_only_its_item_and_is_compiled_once(
+    root: Controller, monkeypatch: pytest.MonkeyPatch, templates: list[str]
+) -> None:
+    compile_templates = Mock(wraps=check)
+    monkeypatch.setattr("controller.rpc.template_checks.check", compile_templates)
+    items = creations(len(templates))
+    for item, template in zip(items, templates, strict=True):
+        item.desired_state.components["app"].configuration.update({FILES_KEY: {"app.conf": template}})
+
+    reply = await root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=items))
+
+    assert [(result.name, result.status.code) for result in reply.results] == [
+        (f"nodes/n{index}", code_pb2.INVALID_ARGUMENT if template == "{{" else code_pb2.OK)
+        for index, template in enumerate(templates)
+    ]
+    assert compile_templates.call_count == len(set(templates))
 
 
 async def test_retried_batch_writes_nothing_and_returns_the_same_response(root: Controller) -> None:
