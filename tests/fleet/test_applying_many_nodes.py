@@ -128,3 +128,21 @@ def test_a_viewer_is_never_denied_and_an_operator_writes_only_its_own_domain(fle
     errors = ctl("apply -f", file, user=user, code=ExitCode.FAILED).err
     assert errors.count("error: PERMISSION_DENIED") == 2
     assert fleet.root.node_ids() == sorted(TWELVE)
+
+
+def test_an_operator_of_a_child_domain_creates_nodes_through_the_root(fleet: Fleet) -> None:
+    ctl, zone = fleet.root.ctl, fleet.add_controller("zone")
+    ctl("create node hidden")
+    user = fleet.add_user("bob", "operator", "zone")
+
+    hidden, new = (
+        ctl("diff -f", write(fleet, *nodes([node_id], "zone")), user=user, code=ExitCode.DIFFERENT).out
+        for node_id in ("hidden", "unused")
+    )
+    assert hidden == new.replace("unused", "hidden")
+
+    assert "12 changes applied" in ctl("apply -f", write(fleet, *nodes(TWELVE, "zone")), user=user).err
+    assert zone.node_ids(domain="zone") == sorted(TWELVE)
+
+    # A node that the user may not read in its declared domain is not assumed to be new.
+    assert "PERMISSION_DENIED" in ctl("diff -f", write(fleet, *nodes(["hidden"])), user=user, code=ExitCode.DENIED).err

@@ -26,7 +26,7 @@ from souverix.cli.commands.domain_files import describe_controller, find_structu
 from souverix.cli.commands.federation.domains import DOMAINS
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.commands.fleet.policies import POLICIES
-from souverix.cli.commands.node_batches import prefetch_nodes
+from souverix.cli.commands.node_batches import is_absent_from_domain, prefetch_nodes
 from souverix.cli.confirmation import Subtree, any_of
 from souverix.cli.documents import BadField, Location
 from souverix.cli.errors import ManualChangeKept
@@ -381,6 +381,10 @@ def _fetch_current(session: Session, declaration: Declaration) -> tuple[Any, str
     except ApiError as error:
         if error.code is StatusCode.NOT_FOUND:
             return None, error.metadata.get(MANUAL_DELETION_KEY, "")
+        # A user without a role in the controller's domain is not told whether a node is unknown or in another domain.
+        is_denied_node = error.code is StatusCode.PERMISSION_DENIED and declaration.kind is NODES
+        if is_denied_node and is_absent_from_domain(session, declaration.resource):
+            return None, ""
         raise
 
 

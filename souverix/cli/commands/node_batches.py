@@ -63,13 +63,20 @@ def prefetch_nodes(session: Session, declared_nodes: Sequence[node_pb2.Node]) ->
         node.name: node
         for domain, domain_ids in ids_by_domain.items()
         for ids in _split(domain_ids, MAX_IDS_PER_FILTER)
-        for node in _list_nodes(session, domain, ids)
+        for node in _list_nodes(session, domain, ids) or ()
     }
     unlisted_names = [node.name for node in declared_nodes if node.name not in nodes]
     return nodes | dict.fromkeys(_find_unused_names(session, unlisted_names))
 
 
-def _list_nodes(session: Session, domain: str, ids: Sequence[str]) -> Sequence[node_pb2.Node]:
+def is_absent_from_domain(session: Session, node: node_pb2.Node) -> bool:
+    """Returns whether the caller may read a node's declared domain, and the node is not there. Raises `ApiError`."""
+    listed_nodes = _list_nodes(session, node.domain, [node.name.removeprefix("nodes/")]) if node.domain else None
+    return listed_nodes is not None and not listed_nodes
+
+
+def _list_nodes(session: Session, domain: str, ids: Sequence[str]) -> Sequence[node_pb2.Node] | None:
+    """Returns the nodes in `domain` that have one of `ids`, or None if the list is inconclusive."""
     request = node_pb2.ListNodesRequest(
         domain=domain,
         filter=" OR ".join(f"id = {json.dumps(node_id)}" for node_id in ids),
@@ -80,7 +87,7 @@ def _list_nodes(session: Session, domain: str, ids: Sequence[str]) -> Sequence[n
     except ApiError as error:
         if error.code not in _INCONCLUSIVE_CODES:
             raise
-        return ()
+        return None
 
 
 def _find_unused_names(session: Session, names: Sequence[str]) -> Iterator[str]:
