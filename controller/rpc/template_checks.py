@@ -28,8 +28,8 @@ class TemplateChecker:
     def __init__(self) -> None:
         #: The (path, text) pairs that have compiled.
         self._valid: set[tuple[str, str]] = set()
-        #: The error message for each set of pairs that has not.
-        self._errors: dict[frozenset[tuple[str, str]], str] = {}
+        #: The error for each set of pairs that has not.
+        self._errors: dict[frozenset[tuple[str, str]], TemplateError] = {}
 
     async def check(self, message: Message) -> None:
         """Validates the templates in all of a message's configurations. Raises `InvalidWrite` or `ServiceError`."""
@@ -49,13 +49,13 @@ class TemplateChecker:
     async def _compile(self, templates: Mapping[str, str]) -> None:
         pairs = frozenset(templates.items())
         if pairs in self._errors:
-            raise TemplateError(self._errors[pairs])
+            raise self._errors[pairs]
         if pairs <= self._valid:
             return
         try:
             await asyncio.get_running_loop().run_in_executor(_CHECKER, check, templates)
         except TemplateError as error:
-            self._errors[pairs] = str(error)
+            self._errors[pairs] = error
             raise
         self._valid |= pairs
 

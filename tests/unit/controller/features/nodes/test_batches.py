@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 from pathlib import Path
-from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -13,7 +12,7 @@ from federation.events.aspects import DESIRED_STATE, EXISTENCE
 from federation.events.identifiers import Key
 from souverix.internal.v1 import records_pb2
 from souverix.settings.config_files import FILES_KEY
-from souverix.templates.rendering import check
+from souverix.templates.rendering import RendererFailed, TemplateError
 from souverix.v1 import authority_pb2, node_pb2
 from tests.support.builders.components import app
 from tests.unit.controller.harness import Controller
@@ -74,24 +73,33 @@ async def test_items_succeed_and_fail_independently(root: Controller) -> None:
 
 
 @pytest.mark.parametrize(
-    "templates", [["{{ 1 }}", "{{", "{{ 1 }}", "{{"], ["{{", "{{"]], ids=["some invalid", "all invalid"]
+    ("templates", "codes", "compiled"),
+    [
+        (["good", "bad", "good", "bad"], ["OK", "INVALID_ARGUMENT"] * 2, ["good", "bad"]),
+        (["bad", "bad"], ["INVALID_ARGUMENT"] * 2, ["bad"]),
+        (["good", "crash", "other"], ["OK", "UNAVAILABLE", "UNAVAILABLE"], ["good", "crash"]),
+    ],
 )
-async def test_an_invalid_template_fails_only_its_item_and_is_compiled_once(
-    root: Controller, monkeypatch: pytest.MonkeyPatch, templates: list[str]
+async def test_templates_are_checked_per_item_and_compiled_once(
+    root: Controller, monkeypatch: pytest.MonkeyPatch, templates: list[str], codes: list[str], compiled: list[str]
 ) -> None:
-    compile_templates = Mock(wraps=check)
-    monkeypatch.setattr("controller.rpc.template_checks.check", compile_templates)
+    seen_templates = []
+
+    def check(files: dict[str, str]) -> None:
+        seen_templates.append(files["app.conf"])
+        if error_type := {"bad": TemplateError, "crash": RendererFailed}.get(files["app.conf"]):
+            raise error_type("scripted")
+
+    monkeypatch.setattr("controller.rpc.template_checks.check", check)
     items = creations(len(templates))
     for item, template in zip(items, templates, strict=True):
         item.desired_state.components["app"].configuration.update({FILES_KEY: {"app.conf": template}})
 
     reply = await root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=items))
 
-    assert [(result.name, result.status.code) for result in reply.results] == [
-        (f"nodes/n{index}", code_pb2.INVALID_ARGUMENT if template == "{{" else code_pb2.OK)
-        for index, template in enumerate(templates)
-    ]
-    assert compile_templates.call_count == len(set(templates))
+    assert [result.name for result in reply.results] == [f"nodes/{item.node_id}" for item in items]
+    assert [code_pb2.Code.Name(result.status.code) for result in reply.results] == codes
+    assert seen_templates == compiled
 
 
 async def test_retried_batch_writes_nothing_and_returns_the_same_response(root: Controller) -> None:
