@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
@@ -23,7 +24,7 @@ from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.downstream import DownstreamBatcher
 from controller.sync.fork_repair import StreamComparison
-from controller.sync.scheduler import MAX_INGESTING_FRAMES_PER_CHILD, SessionScheduler
+from controller.sync.scheduler import MAX_INGESTING_FRAMES_PER_CHILD, TICK_S, SessionScheduler
 from controller.telemetry.sessions import SessionTrace
 from federation.errors import InvalidWrite, PeerError
 from federation.events.aspects import DOMAIN_SPEC
@@ -34,7 +35,7 @@ from federation.sync.effects import Acknowledged, Close, Compare, Deliver, Effec
 from federation.sync.link.transport import PeerTooSlow
 from federation.sync.name_claims import receive_on_link
 from federation.sync.outbox import ReadLog
-from federation.sync.pacing import has_only_reports, is_routine_upstream
+from federation.sync.pacing import has_bulk_writes_from_subtree, has_only_reports, is_routine_upstream
 from federation.sync.replay import ReplayProgress
 from federation.sync.session import SyncSession
 from federation.sync.settings import PeerRole
@@ -159,6 +160,10 @@ class SessionDriver:
         self._tree_changed = False
         self._is_routine = True
         self._unpaced_until_s = 0.0
+        #: On the link to the parent, the offset of the last commit with a bulk write from this subtree.
+        self._last_bulk_offset: int | None = None
+        #: Exists while `deliver_bulk_writes` waits.
+        self._bulk_writes_delivered: asyncio.Event | None = None
         self._is_wait_announced = False
         self._wait_frames_since_tick = 0
         self._pending_frame_count = 0
@@ -257,6 +262,18 @@ class SessionDriver:
         self._is_routine = False
         self._schedule_wake()
 
+    async def deliver_bulk_writes(self) -> None:
+        """Sends the bulk writes that are batched for the parent, and waits briefly until it has stored them."""
+        if self._last_bulk_offset is not None and self.session.is_batching(self._last_bulk_offset):
+            self._bulk_writes_delivered = self._bulk_writes_delivered or asyncio.Event()
+            self.stop_pacing(0.0)
+        if (delivered := self._bulk_writes_delivered) is not None:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(TICK_S):
+                    await delivered.wait()
+            if self._bulk_writes_delivered is delivered:
+                self._bulk_writes_delivered = None
+
     def announce_waiters(self) -> None:
         """Tells the parent whether callers are waiting for acknowledgements. If so, sends all batched events now."""
         has_waiters = self._replica.durability.has_waiters
@@ -335,6 +352,9 @@ class SessionDriver:
                 self.closed = effect
                 self._mark_closed()
         self._trace.update_phase(self.session)
+        if self._bulk_writes_delivered is not None and self.is_idle:
+            self._bulk_writes_delivered.set()
+            self._bulk_writes_delivered = None
 
     def _enqueue(self, frame: sync_pb2.Frame, *, is_backlog: bool = False) -> None:
         self._may_have_frames.set()
@@ -520,6 +540,9 @@ class SessionDriver:
         if applied_commit.authority_changed or applied_commit.select_keys(DOMAIN_SPEC):
             self._tree_changed = True
         self._is_routine = self._is_routine and self._may_delay(applied_commit)
+        own_domain = self.session.scope.own_domain
+        if not self.is_child and has_bulk_writes_from_subtree(self._replica.state, own_domain, applied_commit):
+            self._last_bulk_offset = applied_commit.offset
         if applied_commit.holds_changed or applied_commit.authority_changed:
             self.session.inherit_holds()
         if self.downstream is not None:

@@ -96,7 +96,10 @@ class WriteForwarder:
             ServiceError: If the write could not be sent, or its outcome is unknown.
         """
         own_controller = self._replica.config.controller.id
-        driver = self._next_hop(controller)
+        if (driver := self._next_hop(controller)) is not None:
+            # The write must not overtake those it depends on, such as the creation of the node that it moves.
+            await driver.deliver_bulk_writes()
+            driver = self._next_hop(controller)
         if driver is None:
             raise NoRoute(controller, own_controller)
         if len(self._pending_replies) >= MAX_FORWARDS:

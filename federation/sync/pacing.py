@@ -79,6 +79,13 @@ def is_routine_upstream(state: FederationState, own_domain: str, applied_commit:
     return all(_was_issued_within(state, command, own_domain) for command in commands)
 
 
+def has_bulk_writes_from_subtree(state: FederationState, own_domain: str, applied_commit: AppliedCommit) -> bool:
+    """Returns whether a commit writes bulk resources, and has events that originate in `own_domain`'s subtree."""
+    return bool(applied_commit.select_keys(EXISTENCE, *_BULK_ASPECTS)) and any(
+        _serves_within(state, stream.origin.controller, own_domain) for stream in applied_commit.streams
+    )
+
+
 def _is_new_node(lifecycle: LifecycleState | None) -> bool:
     """Returns whether a node is in its first phase. Later phases, such as a quarantine, can be urgent."""
     return lifecycle is not None and lifecycle.phase == LIFECYCLE_PHASE_PROVISIONING
@@ -99,8 +106,12 @@ def _is_on_track(record: DomainRolloutRecord | None) -> bool:
 def _was_issued_within(state: FederationState, command: Key, domain: str) -> bool:
     """Returns whether a command was issued in `domain`'s subtree, so that its issuer is not waiting upstream."""
     write = state.winner(command)
-    issuer = None if write is None else state.authority.find_domain_served_by(write.origin.controller)
-    return issuer is not None and state.authority.is_within(issuer, domain)
+    return write is not None and _serves_within(state, write.origin.controller, domain)
+
+
+def _serves_within(state: FederationState, controller: str, domain: str) -> bool:
+    served_domain = state.authority.find_domain_served_by(controller)
+    return served_domain is not None and state.authority.is_within(served_domain, domain)
 
 
 class Pacer:

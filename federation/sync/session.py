@@ -328,6 +328,10 @@ class SyncSession:
         is_busy = self._pending_read or self._outbox.has_backlog or not self._credit.can_send
         return self._is_live and not is_busy and self._acknowledgements.all_acknowledged
 
+    def is_batching(self, offset: int) -> bool:
+        """Returns whether the commit at `offset` is being held back for batching."""
+        return not self._pacer.may_read(offset)
+
     @property
     def next_tick_ms(self) -> int:
         """The time before which `tick` has nothing to do, unless a commit or a frame other than a heartbeat arrives."""
