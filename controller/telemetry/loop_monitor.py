@@ -19,8 +19,8 @@ from itertools import islice
 
 _log = logging.getLogger(__name__)
 
-#: Interval between probes. A stall is underestimated by at most this much, which is a tenth of the default lease TTL.
-PROBE_INTERVAL_S = 0.5
+#: Interval between probes. A stall is underestimated by at most this much.
+PROBE_INTERVAL_S = 0.2
 
 #: A delay of more than this fraction of the lease TTL is logged as a stall.
 STALL_LEASE_FRACTION = 0.1

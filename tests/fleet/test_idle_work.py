@@ -18,8 +18,9 @@ from tests.unit.controller.telemetry.recorded import RecordingTelemetry
 #: A multiple of the intervals of all frequent timers.
 PERIOD_S = 60
 
-#: An idle leader needs about five timers per second. One more poll with an interval of a second exceeds this limit.
-MAX_TIMERS_PER_S = 5.5
+#: An idle leader needs about eight timers per second, five of them to detect stalls. One more poll with an interval of
+#: a second exceeds this limit.
+MAX_TIMERS_PER_S = 8.5
 
 
 @pytest.fixture(autouse=True)
