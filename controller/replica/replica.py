@@ -179,6 +179,8 @@ class Replica:
         self.controller_build: Build | None = None
         #: Called after `controller_build` has changed.
         self.build_listeners: list[Callable[[], None]] = []
+        #: Called after this replica has become the leader.
+        self.election_listeners: list[Callable[[], None]] = []
         self.writer = Writer(
             self.state,
             self.journal,
@@ -652,6 +654,8 @@ class Replica:
             return
         self._journal = journal
         self.freshness.on_leadership_started(lease)
+        for listener in self.election_listeners:
+            listener()
         _log.info("acquired leadership", extra={"fencing_token": journal.fencing_token})
         if blocked_reason in PAUSE_REASONS:
             _log.info("writes paused for a domain move", extra={"reason": blocked_reason})

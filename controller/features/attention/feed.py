@@ -123,6 +123,7 @@ class AttentionFeed:
         #: Whether the initial evaluation has finished. Until then, an item's absence does not mean that it has ended.
         self.has_caught_up = False
         signals.listeners.append(self._on_signal)
+        replica.election_listeners.append(self._on_signal)  # Some probes run only on the leader.
 
     @property
     def is_complete(self) -> bool:

@@ -9,6 +9,7 @@ import contextlib
 import time
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -28,9 +29,10 @@ from controller.features.attention.conditions import AttentionKind, Cause, item_
 from controller.features.attention.feed import AttentionFeed
 from controller.features.attention.probes.links import NODE_SYNC_DEBT
 from controller.features.attention.queue import QueueItem
-from controller.fleet.attention.signals import Signals
+from controller.fleet.attention.signals import RevokedUserWrites, Signals
 from controller.fleet.state_view import timestamp
 from controller.pki.signing import Ed25519Signer
+from controller.scheduling.polling import POLL_INTERVAL_S, until_next_poll_s
 from federation.errors import InvalidWrite, NotFound
 from federation.events.aspects import (
     ACTUAL_STATE,
@@ -71,9 +73,9 @@ async def root(tmp_path: Any) -> AsyncIterator[Controller]:
 
 
 @contextlib.asynccontextmanager
-async def run_feed(root: Controller) -> AsyncIterator[AttentionFeed]:
+async def run_feed(root: Controller, signals: Signals | None = None) -> AsyncIterator[AttentionFeed]:
     """Runs a separate, fully loaded attention feed on a controller's state."""
-    feed = AttentionFeed(root.replica, list, Signals())
+    feed = AttentionFeed(root.replica, list, signals or Signals())
     task = asyncio.create_task(feed.run())
     try:
         await until(lambda: feed.is_complete)
@@ -262,3 +264,18 @@ async def declare_zone(root: Controller, zone: MemoryController) -> None:
 
 def _now_ms() -> int:
     return time.time_ns() // 1_000_000
+
+
+async def test_election_triggers_the_leaders_probes_without_a_commit(root: Controller) -> None:
+    signals, provider = Signals(), Mock(return_value=[])
+    signals.provide(RevokedUserWrites, provider)
+    async with run_feed(root, signals):
+        await root.clock.advance(seconds=POLL_INTERVAL_S + until_next_poll_s() + 0.5)
+        provider.reset_mock()
+        journal = root.replica.journal()
+
+        await journal.close()
+        await root.clock.advance(seconds=POLL_INTERVAL_S / 2)
+
+        assert root.replica.journal() is not journal
+        assert provider.called
