@@ -69,6 +69,7 @@ class FeedHarness(Follower):
             changes=self.changes,
             nodes=self.live,
             histories=self.histories,
+            election_listeners=[],
             config=SimpleNamespace(attention=RULES, controller=SimpleNamespace(domain=ROOT)),
             telemetry=SimpleNamespace(instrument=lambda _: lambda *e: self.errors.append(e)),
             wait_until_replayed=lambda: asyncio.sleep(0),
