@@ -97,8 +97,7 @@ def test_each_end_of_a_link_knows_its_own_backlog(fleet: Fleet) -> None:
 
     at_root, at_zone = (entries(get_outline(controller))["zone"].link for controller in (fleet.root, zone))
     assert at_root.direction == at_zone.direction == graph_pb2.SYNC_DIRECTION_NONE
-    # The wall clock and the monotonic clock are each rounded down to a millisecond.
-    assert min(at_root.lag.ToMilliseconds(), at_zone.lag.ToMilliseconds()) >= 30_000 - 1
+    assert min(at_root.lag.seconds, at_zone.lag.seconds) >= 30
     assert min(at_root.downstream_event_count, at_zone.upstream_event_count) > 0
     assert not at_root.HasField("upstream_event_count")
     assert not at_zone.HasField("downstream_event_count")

@@ -52,7 +52,7 @@ def _to_reconnect_message(replay: ReplayStatus) -> reconnect_pb2.Reconnect:
 
     def to_timestamp(monotonic_s: float) -> Timestamp:
         """Converts a monotonic time to a wall clock timestamp."""
-        return timestamp(now_ms + int((monotonic_s - now_s) * 1000))
+        return timestamp(now_ms + round((monotonic_s - now_s) * 1000))
 
     message = reconnect_pb2.Reconnect(
         node=replay.node,

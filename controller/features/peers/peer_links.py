@@ -232,7 +232,7 @@ class PeerLinkRecorder:
             )
             if change.heard_s is not None:
                 # Both times come from one clock reading, so that their difference survives a clock adjustment.
-                silence_ms = max(0, int((time.monotonic() - change.heard_s) * 1000))
+                silence_ms = max(0, round((time.monotonic() - change.heard_s) * 1000))
                 link.last_heard_time.FromMilliseconds(max(0, proposal.wall_ms - silence_ms))
             if change.next_sync is not None:
                 due_in_ms = int((change.next_sync.due_s - time.monotonic()) * 1000)
