@@ -14,6 +14,7 @@ TESTS = Path(__file__).resolve().parents[1]
 #: The files that may sleep outside a loop that waits for a condition, and why.
 MAY_SLEEP = {
     "clock.py": "the time is its own",
+    "gated_log.py": "the duration of an append, on the virtual clock",
     "memory_kafka.py": "the duration of a transaction, on the virtual clock",
     "slow_memory_link.py": "the delay of a line, on the clock of tests",
     "test_air_gap_review.py": "a slow import or export, on the virtual clock",
@@ -21,6 +22,7 @@ MAY_SLEEP = {
     "test_clock.py": "tests the virtual clock itself",
     "test_contacts.py": "the round trips and gaps of a link, on the virtual clock",
     "test_etcd_quota.py": "a lease outlives its time to live by the clock of etcd",
+    "test_journal.py": "the time that a request takes to reach the journal, on the virtual clock",
     "test_hostile_relays.py": "a relay holds a command back from a real agent",
     "test_packet_loss.py": "acknowledgements cross a link, by the clock of the kernel's TCP",
     "test_store_copies.py": "copies catch a writing thread at different points",

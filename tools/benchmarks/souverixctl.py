@@ -67,7 +67,7 @@ class Souverixctl:
         """Returns the median CPU time of a command. An additional first invocation caches the bytecode."""
         output = self.run(arguments, environment).output
         if expected not in output:
-            raise RuntimeError(f"souverixctl did not print {expected!r}, but {output!r}")
+            raise RuntimeError(f"the CLI did not print {expected!r}, but {output!r}")
         return statistics.median(self.run(arguments, environment).cpu_s for _ in range(INVOCATIONS))
 
     def completion_cpu_s(self, words: Sequence[str], expected: str) -> float:

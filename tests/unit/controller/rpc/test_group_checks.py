@@ -105,13 +105,13 @@ async def test_a_member_counts_in_the_commit_that_adds_it(
     journal = root.replica.journal()
     submit = journal.submit
 
-    async def submit_after_west(decide: Callable[[Proposal], Any], traceparent: str = "") -> CommitResult[Any]:
+    async def submit_after_west(decide: Callable[[Proposal], Any], *args: Any, **options: Any) -> CommitResult[Any]:
         def decide_both(proposal: Proposal) -> Any:
             proposal.write("west", subject, EXISTENCE, Existence(exists=True), principal="user:admin")
             proposal.write("west", subject, aspect, spec, principal="user:admin")
             return decide(proposal)
 
-        return await submit(decide_both, traceparent)
+        return await submit(decide_both, *args, **options)
 
     monkeypatch.setattr(journal, "submit", submit_after_west)
 
