@@ -468,6 +468,7 @@ class Replica:
         If a rebuild is needed, returns the exception that the caller must raise after responding to clients.
         """
         self.continuity.record_applied(head)
+        self._restore_check_due.set()
         GC_TUNER.record_commit(size_bytes)
         self.applied_bytes += size_bytes
         self._recent_commits.add(commit, size_bytes)
@@ -595,16 +596,16 @@ class Replica:
     async def _watch_for_restores(self) -> None:
         """Checks for etcd restores, including those that cannot be detected from the log head.
 
-        A standby polls. The leader checks as soon as its watch on the store reports an announcement or is interrupted.
+        A standby polls. So does a leader while it commits, because its watch on the store can stall silently. An idle
+        leader checks when that watch reports an announcement or is interrupted.
 
         Raises `LogReplaced` if another replica has reported a restore.
         """
         has_checked_as_leader = False
         while True:
             try:
-                if not has_checked_as_leader:
-                    await asyncio.sleep(POLL_INTERVAL_S)
-                elif await wait_for_poll(self._restore_check_due):
+                await asyncio.sleep(POLL_INTERVAL_S)
+                if has_checked_as_leader and await wait_for_poll(self._restore_check_due):
                     await self.continuity.read_head()
                 has_checked_as_leader = self.is_leader
                 await self.continuity.check_fencing_token()

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import grpc
 import pytest
@@ -13,6 +15,8 @@ from controller.eventlog.errors import LogLost
 from controller.eventlog.etcd.access import EtcdAccess, EtcdPassword
 from controller.eventlog.etcd.client import Etcd
 from controller.eventlog.etcd_log import EtcdLog
+from controller.replica import replica as replica_module
+from controller.replica.continuity import ContinuityGuard
 from controller.scheduling import polling
 from souverix.v1.policy_pb2 import WatchPoliciesRequest
 from souverix.v1.policy_pb2_grpc import PolicyServiceStub
@@ -130,7 +134,7 @@ class TestEtcdRestore(RestoreContract):
         store.password = await asyncio.to_thread(store.etcd.require_password, PREFIX)
         await self.test_leader_and_standby_reopen_a_shorter_log(store, start, monkeypatch)
 
-    @pytest.mark.parametrize("elected", ["before the announcement", "after the announcement"])
+    @pytest.mark.parametrize("elected", ["before the announcement", "with a stalled watch", "after the announcement"])
     async def test_a_leader_that_cannot_notice_the_restore_adopts_the_new_incarnation(
         self, store: EtcdStore, start: Start, monkeypatch: pytest.MonkeyPatch, elected: str
     ) -> None:
@@ -149,6 +153,19 @@ class TestEtcdRestore(RestoreContract):
             assert await write("unnoticed", unaware) == "1"
             await (await start("r2")).stop()
             await until(lambda: unaware.replica.incarnation > "1", "the new incarnation")
+        elif elected == "with a stalled watch":
+            monkeypatch.setattr(ContinuityGuard, "watch_store", lambda *_: asyncio.Event().wait())
+            monkeypatch.setattr(replica_module, "wait_for_poll", wait := AsyncMock(wraps=polling.wait_for_poll))
+            unaware = await start("r1")
+            assert await write("unnoticed", unaware) == "1"
+            await until(lambda: wait.called, "the end of the checks that follow an election")
+            await (await start("r2")).stop()
+            names = (f"probe-{number}" for number in itertools.count())
+
+            async def has_noticed() -> bool:
+                return await write(next(names), unaware) > "1"
+
+            await until(has_noticed, "the new incarnation")
         else:
             await (await start("r2")).stop()
             unaware = await start("r1")
