@@ -17,7 +17,7 @@ def completion(session: Session, shell: str) -> None:
 
     \b
     bash:  source <(souverixctl completion bash)
-    zsh:   source <(souverixctl completion zsh)
+    zsh:   autoload -Uz compinit && compinit && source <(souverixctl completion zsh)
     fish:  souverixctl completion fish | source
     """
     completer = get_completion_class(shell)
