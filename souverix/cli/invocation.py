@@ -76,6 +76,9 @@ def run_process() -> int:
     """Sets up the signals and streams of this process, and runs its command line. Returns the exit code."""
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, _handle_interrupt)
+    for name in ("stdout", "stderr"):
+        if getattr(sys, name) is None:  # The process started with the descriptor closed, as with `2>&-`.
+            setattr(sys, name, open(os.devnull, "w", encoding="utf-8"))  # noqa: SIM115
     for stream in (sys.stdout, sys.stderr):
         # On a non-UTF-8 terminal, print unsupported characters as "?" instead of failing.
         reconfigure: Any = getattr(stream, "reconfigure", None)

@@ -38,6 +38,14 @@ def real_run(
     )
 
 
+async def run_redirected(redirection: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+    """Runs `souverixctl` with a shell redirection, and with buffered streams whatever the environment says."""
+    command = ["sh", "-c", f'unset PYTHONUNBUFFERED; exec "$@" {redirection}', "sh", *COMMAND, *arguments]
+    return await asyncio.to_thread(
+        subprocess.run, command, capture_output=True, text=True, check=False, timeout=DEADLINE_S
+    )
+
+
 #: Runs the entry point, and prints the modules that it has imported from an exit handler.
 LOADED = """
 import atexit, sys
@@ -192,3 +200,12 @@ def test_broken_pipe_exits_without_a_traceback(variables: dict[str, str]) -> Non
         os.close(writer)
     assert result.returncode == ExitCode.FAILED
     assert result.stderr == b""
+
+
+@pytest.mark.parametrize("redirection", [">&-", "2>&-"])
+async def test_a_closed_stream_does_not_fail_the_command(
+    serve: Serve, controller: ScriptedController, redirection: str
+) -> None:
+    controller.on(node_pb2.ListNodesRequest, node_pb2.ListNodesResponse(nodes=[{"id": "n1"}]))
+    result = await run_redirected(redirection, "get", "nodes", "--server", await serve(controller))
+    assert result.returncode == ExitCode.OK, result.stderr
