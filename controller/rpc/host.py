@@ -219,6 +219,9 @@ class Host:
         await self.payloads.stop()
         await self.payload_rights.stop()
         await self.listeners.stop()
+        if self.links.parent is not None:
+            # This controller may never start again, for example because its host is being replaced.
+            await self.links.parent.drain_bulk_writes()
         await cancel_and_wait(*self._replica_tasks)
 
     async def _open(self) -> None:

@@ -160,7 +160,8 @@ class SessionDriver:
         self._tree_changed = False
         self._is_routine = True
         self._unpaced_until_s = 0.0
-        #: On the link to the parent, the offset of the last commit with a bulk write from this subtree.
+        #: On the link to the parent, the offset of the last commit with a bulk write from this subtree. None once the
+        #: parent has acknowledged everything.
         self._last_bulk_offset: int | None = None
         #: Exists while `deliver_bulk_writes` waits.
         self._bulk_writes_delivered: asyncio.Event | None = None
@@ -265,14 +266,28 @@ class SessionDriver:
     async def deliver_bulk_writes(self) -> None:
         """Sends the bulk writes that are batched for the parent, and waits briefly until it has stored them."""
         if self._last_bulk_offset is not None and self.session.is_batching(self._last_bulk_offset):
-            self._bulk_writes_delivered = self._bulk_writes_delivered or asyncio.Event()
-            self.stop_pacing(0.0)
+            self._release_bulk_writes()
         if (delivered := self._bulk_writes_delivered) is not None:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(TICK_S):
                     await delivered.wait()
             if self._bulk_writes_delivered is delivered:
                 self._bulk_writes_delivered = None
+
+    @property
+    def has_undelivered_bulk_writes(self) -> bool:
+        """Whether this open session may have bulk writes that the parent has not acknowledged."""
+        return self._last_bulk_offset is not None and self.live.is_set() and not self._ended.is_set()
+
+    async def drain_bulk_writes(self) -> None:
+        """Like `deliver_bulk_writes`, but also waits for the writes in flight, which closing the link would drop."""
+        if self.has_undelivered_bulk_writes:
+            self._release_bulk_writes()
+            await self.deliver_bulk_writes()
+
+    def _release_bulk_writes(self) -> None:
+        self._bulk_writes_delivered = self._bulk_writes_delivered or asyncio.Event()
+        self.stop_pacing(0.0)
 
     def announce_waiters(self) -> None:
         """Tells the parent whether callers are waiting for acknowledgements. If so, sends all batched events now."""
@@ -330,6 +345,8 @@ class SessionDriver:
                 self.start_task(self._end_holds())
             elif isinstance(effect, Acknowledged):
                 self._links.on_acknowledgement(self, effect.domain, effect.positions)
+                if self._last_bulk_offset is not None and self.session.is_in_sync:
+                    self._last_bulk_offset = None
                 self._announce_in_sync()
             elif isinstance(effect, Compare):
                 self.start_task(self._compare(effect))
