@@ -194,7 +194,7 @@ class ParentDialer:
                     return current_attempt.task.result()
                 is_live = current_attempt.driver.live.is_set()
                 if self._strategy_changed.is_set():
-                    current_attempt.driver.close(_STRATEGY_CHANGED.reason, _STRATEGY_CHANGED.message)
+                    _close_for_new_strategy(current_attempt.driver)
                     return await current_attempt.task if is_live else _STRATEGY_CHANGED
                 if is_live:
                     current_attempt = await self._switch_certificate(current_attempt, journal, strategy)
@@ -276,9 +276,9 @@ class ParentDialer:
         def close_if_outdated(applied_commit: AppliedCommit) -> None:
             # The first session of a domain delivers the record that contains its sync strategy.
             if applied_commit.authority_changed and get_effective_sync_strategy(self._replica) != strategy:
-                driver.close(_STRATEGY_CHANGED.reason, _STRATEGY_CHANGED.message)
+                _close_for_new_strategy(driver)
             # A bundle can deliver the revocation of the very host that this session is connected to.
-            elif tls is not None and any(
+            if tls is not None and any(
                 key.domain in driver.session.scope.ancestors for key in applied_commit.select_keys(STREAM_REVOKED)
             ):
                 message = "an upstream controller was revoked; reconnecting to verify the parent again"
@@ -398,6 +398,19 @@ class _SessionEnd:
 
 
 _STRATEGY_CHANGED = _SessionEnd(sync_pb2.GOODBYE_REASON_STRATEGY_CHANGED, "the sync strategy has changed")
+
+
+def _close_for_new_strategy(driver: SessionDriver) -> None:
+    """Closes a session once its bulk writes are delivered, because in manual mode no other session follows."""
+
+    async def drain_and_close() -> None:
+        await driver.drain_bulk_writes()
+        driver.close(_STRATEGY_CHANGED.reason, _STRATEGY_CHANGED.message)
+
+    if driver.has_undelivered_bulk_writes:
+        driver.start_task(drain_and_close())
+    else:
+        driver.close(_STRATEGY_CHANGED.reason, _STRATEGY_CHANGED.message)
 
 
 def _compute_retry_delay_ms(strategy: EffectiveSyncStrategy, attempt: int, retry_after_ms: int) -> int:

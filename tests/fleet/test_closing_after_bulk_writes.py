@@ -42,3 +42,12 @@ def test_a_silent_parent_delays_a_shutdown_only_briefly(fleet: Fleet, zone: Cont
     zone.start()
     fleet.advance(seconds=30)
     assert fleet.root.node_ids() == NODE_IDS
+
+
+def test_a_zone_delivers_its_writes_before_its_link_becomes_manual(fleet: Fleet, zone: Controller) -> None:
+    fleet.root.ctl("set authority zone --sync=manual")
+    fleet.advance(seconds=TICK_S / 2)
+    zone.api.CreateNode(CreateNodeRequest(node_id="later"))
+    fleet.advance(seconds=10)
+
+    assert fleet.root.node_ids() == NODE_IDS
