@@ -13,6 +13,7 @@ import yaml
 
 from souverix.cli.commands import fleet_files
 from souverix.cli.commands.fleet_changes import plan_changes
+from souverix.cli.commands.node_batches import BatchingWriter
 from souverix.cli.exit_codes import ExitCode
 from souverix.client import Client
 from souverix.v1.node_pb2 import UpdateNodeRequest
@@ -146,3 +147,47 @@ def test_an_operator_of_a_child_domain_creates_nodes_through_the_root(fleet: Fle
 
     # A node that the user may not read in its declared domain is not assumed to be new.
     assert "PERMISSION_DENIED" in ctl("diff -f", write(fleet, *nodes(["hidden"])), user=user, code=ExitCode.DENIED).err
+
+
+def test_an_admin_of_a_child_domain_creates_subdomains_through_the_root(fleet: Fleet) -> None:
+    ctl, zone = fleet.root.ctl, fleet.add_controller("zone")
+    ctl("create domain hidden --parent global")
+    user = fleet.add_user("bob", "domain-admin", "zone")
+
+    def domain(domain_id: str, parent: str) -> dict[str, Any]:
+        return {"domain": {"name": domain_id, "spec": {"parent": parent}}}
+
+    policy = {"policy": {"name": "rack/base", "spec": {"priority": 1}}}
+    file = write(fleet, domain("hall", "zone"), domain("rack", "hall"), policy, *nodes(TWELVE, "rack"))
+    assert "15 changes applied" in ctl("apply -f", file, user=user).err
+    assert zone.node_ids(domain="rack") == sorted(TWELVE)
+
+    hidden, new = (
+        ctl("diff -f", write(fleet, domain(domain_id, "zone")), user=user, code=ExitCode.DIFFERENT).out
+        for domain_id in ("hidden", "unused")
+    )
+    assert hidden == new.replace("unused", "hidden")
+    ctl("diff -f", write(fleet, domain("hidden", "global")), user=user, code=ExitCode.DENIED)
+
+
+def test_a_malformed_name_is_reported_with_its_location(fleet: Fleet) -> None:
+    file = write(fleet, *nodes([*TWELVE, "Edge_7"]))
+
+    errors = fleet.root.ctl("apply -f", file, code=ExitCode.USAGE).err
+
+    assert f"{file}, document 13: name 'nodes/Edge_7' is not of the form" in errors
+    assert fleet.root.node_ids() == []
+
+
+def test_an_interrupted_apply_reports_its_progress(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    send = BatchingWriter.write
+
+    def interrupt(writer: BatchingWriter, request: Any) -> Any:
+        if request.node_id == "n3":
+            raise KeyboardInterrupt
+        return send(writer, request)
+
+    monkeypatch.setattr(BatchingWriter, "write", interrupt)
+    errors = fleet.root.ctl("apply -f", write(fleet, *nodes(TWELVE)), code=ExitCode.INTERRUPTED).err
+
+    assert "at least 3 of 12 changes applied" in errors

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
@@ -204,7 +204,7 @@ def plan_changes(
         resources for which `needs_recording` is true.
 
     Raises:
-        BadInput: If `prune` is set without an owner.
+        BadInput: If `prune` is set without an owner, or a resource name is malformed.
         ApiError: If the controller rejects a read.
     """
     if prune and not owner:
@@ -212,14 +212,16 @@ def plan_changes(
             "--prune requires the files to declare an owner",
             "add a file with a line such as `owner: network-team`, and run `apply` once before pruning",
         )
-    changes, recordings = [], []
+    changes, recordings, new_domains = [], [], set[str]()
     nodes = prefetch_nodes(session, [declaration.resource for declaration in declarations if declaration.kind is NODES])
     with session.output.progress() as progress:
         for declaration in progress.track(declarations, description="comparing"):
             name = declaration.resource.name
             current_resource, manual_deletion = (
-                (nodes[name], "") if name in nodes else _fetch_current(session, declaration)
+                (nodes[name], "") if name in nodes else _fetch_current(session, declaration, new_domains)
             )
+            if declaration.kind is DOMAINS and current_resource is None:
+                new_domains.add(name.removeprefix("domains/"))
             desired_resource = declaration.apply_to(current_resource)
             if declaration.kind not in SINGLETON_KINDS and (new_owner := owner or get_owner(current_resource)):
                 desired_resource.spec.labels[OWNER_LABEL] = new_owner
@@ -370,8 +372,8 @@ def count_affected_nodes(session: Session, changes: Sequence[ResourceChange]) ->
         return None
 
 
-def _fetch_current(session: Session, declaration: Declaration) -> tuple[Any, str]:
-    """Fetches the live version of a declared resource. Raises ApiError.
+def _fetch_current(session: Session, declaration: Declaration, new_domains: Container[str]) -> tuple[Any, str]:
+    """Fetches the live version of a declared resource. Raises ApiError, or BadInput if the name is malformed.
 
     Returns the resource, or None if it does not exist, and the description of its manual deletion, if any.
     """
@@ -381,11 +383,26 @@ def _fetch_current(session: Session, declaration: Declaration) -> tuple[Any, str
     except ApiError as error:
         if error.code is StatusCode.NOT_FOUND:
             return None, error.metadata.get(MANUAL_DELETION_KEY, "")
-        # A user without a role in the controller's domain is not told whether a node is unknown or in another domain.
-        is_denied_node = error.code is StatusCode.PERMISSION_DENIED and declaration.kind is NODES
-        if is_denied_node and is_absent_from_domain(session, declaration.resource):
+        if error.code is StatusCode.INVALID_ARGUMENT:
+            raise BadInput(f"{declaration.location}: {error.message}", "correct the resource's name") from error
+        if error.code is StatusCode.PERMISSION_DENIED and _is_absent(session, declaration, new_domains):
             return None, ""
         raise
+
+
+def _is_absent(session: Session, declaration: Declaration, new_domains: Container[str]) -> bool:
+    """Returns whether a resource that the caller may not read is missing from its declared domain. Raises ApiError.
+
+    A user without a role in the controller's domain is not told whether a node or domain is unknown or elsewhere.
+    """
+    resource = declaration.resource
+    if declaration.kind is NODES:
+        return resource.domain in new_domains or is_absent_from_domain(session, resource)
+    if declaration.kind is not DOMAINS:
+        return resource.name.split("/")[1] in new_domains
+    if (parent := resource.spec.parent) in new_domains:
+        return True
+    return bool(parent) and resource.name.removeprefix("domains/") not in fetch_domain_depths(session, parent)
 
 
 def _find_blocker(

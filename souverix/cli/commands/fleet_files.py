@@ -211,6 +211,10 @@ def _apply_changes(session: Session, changes: Sequence[ResourceChange]) -> None:
                 failures.append((change, failure))
                 # A concurrent modification can be a manual change that was made after the comparison.
                 skips_pruning |= getattr(failure, "reason", "") in (MANUAL_CHANGE, ETAG_MISMATCH)
+            except KeyboardInterrupt:  # The request in flight may have been applied too.
+                total = format_count(len(changes), "change")
+                output.note(f"at least {len(applied_changes)} of {total} applied; run the command again to continue")
+                raise
     for change in [change for change in applied_changes if change.new_limited_children]:
         try:
             receipts.append(session.connection.call(change.child_limits_request).receipt)
