@@ -148,7 +148,7 @@ docs: setup $(DOCS_INSTALLED) ## build the documentation, with its generated ref
 
 # uv.lock would record the URL of the package index, so the lock is a requirements file with hashes.
 lock: | $(VENV) ## update requirements.lock after a change to pyproject.toml; UPGRADE=grpcio also upgrades a package
-	$(UV) pip compile --quiet pyproject.toml --all-extras --group dev --group docs --universal --python-version 3.11 \
+	$(UV) pip compile --quiet pyproject.toml --all-extras --group dev --group docs --universal --python-version 3.15 \
 		--generate-hashes --custom-compile-command 'make lock' \
 		$(addprefix --upgrade-package=,$(UPGRADE)) --output-file requirements.lock
 
