@@ -8,8 +8,6 @@ Only files that differ are written, and modules without a .proto file are delete
 packages at the same time.
 """
 
-from __future__ import annotations
-
 import os
 import runpy
 import sys

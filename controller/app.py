@@ -1,7 +1,5 @@
 """Lists the controller's features and assembles a replica from them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

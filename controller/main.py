@@ -1,7 +1,5 @@
 """Arguments and exit codes of the `souverix-controller` command. The server itself is in `controller/app.py`."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import sys

@@ -1,7 +1,5 @@
 """Replication errors, grouped by who must act. `controller/errors/status.py` maps them to gRPC status codes."""
 
-from __future__ import annotations
-
 
 class FederationError(Exception):
     """Base class for replication errors. `reason` is a stable UPPER_SNAKE code, and `metadata` carries details."""

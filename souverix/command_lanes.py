@@ -5,8 +5,6 @@ if its lane has room. The agent enforces the same limits, because the controller
 for example in a restore.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import TYPE_CHECKING, Final
 

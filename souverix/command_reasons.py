@@ -1,7 +1,5 @@
 """The reason codes that an agent reports with a command's state. See docs/reference/commands.md."""
 
-from __future__ import annotations
-
 from typing import Final
 
 #: A script has started.

@@ -1,7 +1,5 @@
 """Rates version drift and detects downgrades, using the order in `souverix.version_order`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Compares JSON documents field by field. The CLI and the controller must agree on the resulting field paths."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping

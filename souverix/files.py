@@ -1,7 +1,5 @@
 """Atomic, durable file writes. After a crash, a file has either its old or its new content in full."""
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

@@ -3,8 +3,6 @@
 This module imports only the standard library, so that every binary and the standalone client can use it.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -4,8 +4,6 @@ A controller tracks this for each RPC, and reports it in the response's trailing
 each page, across all the RPCs that load the page. Individual handlers and pages therefore cannot forget to report it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

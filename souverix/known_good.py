@@ -1,7 +1,5 @@
 """Determines whether a reported state is a known-good state. Agents and controllers share this rule."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from souverix.v1 import node_pb2

@@ -3,8 +3,6 @@
 The CLI uses these rules for its plan, and the controller enforces them when it commits the write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 

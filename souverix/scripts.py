@@ -1,7 +1,5 @@
 """The syntax and size limits of script requests and catalogues, which agents, controllers and clients share."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

@@ -4,8 +4,6 @@ A selection, such as a node filter, narrows what a write affects. An unset varia
 blank, which must be an error instead of meaning "everything". The schema marks these fields with `(selection) = true`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 from typing import Any

@@ -1,7 +1,5 @@
 """The default sync mode, on which `souverixctl apply` and the controller must agree."""
 
-from __future__ import annotations
-
 from souverix.v1 import authority_pb2
 
 

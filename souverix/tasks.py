@@ -4,16 +4,12 @@ asyncio reports a failed task only when the task is garbage collected, which may
 runs" in `docs/develop/code.md` for what to use instead of `asyncio.create_task`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 import time
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 _log = logging.getLogger(__name__)
 
@@ -25,7 +21,7 @@ MAX_RESTART_DELAY_S = 30.0
 _spawned: set[asyncio.Task[Any]] = set()
 
 
-def spawn(coroutine: Coroutine[Any, Any, T], *, on_failure: Callable[[Exception], object] | None) -> asyncio.Task[T]:
+def spawn[T](coroutine: Coroutine[Any, Any, T], *, on_failure: Callable[[Exception], object] | None) -> asyncio.Task[T]:
     """Starts `coroutine` as a background task. If it fails, logs the error and passes it to `on_failure`.
 
     `on_failure` closes whatever depends on the task, such as a session that the peer then reopens. Pass None only if
@@ -47,7 +43,7 @@ def spawn(coroutine: Coroutine[Any, Any, T], *, on_failure: Callable[[Exception]
     return task
 
 
-async def restart_on_failure(create_coroutine: Callable[[], Coroutine[Any, Any, T]]) -> T:
+async def restart_on_failure[T](create_coroutine: Callable[[], Coroutine[Any, Any, T]]) -> T:
     """Runs `start()` until it returns, and returns its result. Logs each failure, and retries with backoff."""
     delay_s = MIN_RESTART_DELAY_S
     while True:
@@ -64,7 +60,7 @@ async def restart_on_failure(create_coroutine: Callable[[], Coroutine[Any, Any, 
         delay_s = min(2 * delay_s, MAX_RESTART_DELAY_S)
 
 
-async def first_done(*coroutines: Coroutine[Any, Any, T]) -> T:
+async def first_done[T](*coroutines: Coroutine[Any, Any, T]) -> T:
     """Runs coroutines until one finishes, then cancels the others. Returns or raises the first one's outcome."""
     tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
     try:

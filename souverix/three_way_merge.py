@@ -12,8 +12,6 @@ Lists and scalars, including encrypted secrets, are atomic.
 Removing an object overlaps with any edit inside it.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final, NamedTuple
 

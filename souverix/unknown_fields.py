@@ -4,8 +4,6 @@ Protobuf keeps unknown fields in binary messages, but hides them from the code, 
 the end when it serializes. Code that acts on a message, converts it to JSON or hashes it must account for that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from itertools import islice

@@ -10,8 +10,6 @@ because a package URL names its own version scheme.
 Stored node summaries contain drift ratings, so increase `SUMMARY_VERSION` when the order changes.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Fixtures for all tests: external programs, and processes that end with their test."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

@@ -3,8 +3,6 @@
 The baseline is the last commit that changed `proto/BASELINE`. Unlike a recorded hash, this survives a rebase.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

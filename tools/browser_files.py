@@ -4,8 +4,6 @@ They are not committed, but are part of the built package, so that the console n
 console uses a system font, and redraws a changed page instead of patching it.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

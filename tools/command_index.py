@@ -1,7 +1,5 @@
 """Generates the index from which `souverixctl` completes commands and kinds: `python -m tools.command_index`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

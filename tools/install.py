@@ -13,8 +13,6 @@ is installed outside `.tools/`, and only standard Python is needed.
 A program that cannot be installed causes a warning, and the tests that need it are skipped.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import platform

@@ -4,8 +4,6 @@ The first call installs the version of uv that the lock file names. uv ignores p
 passes pip's index settings on, unless uv's own environment variables are set. It needs nothing but pip.
 """
 
-from __future__ import annotations
-
 import ast
 import os
 import re

@@ -1,18 +1,13 @@
 """Tracks long-running RPCs and aborts them when the caller's certificate or token is no longer valid."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable
 from datetime import datetime
-from typing import Generic, TypeVar
 
 from controller.auth.identities import ClientIdentity
 from controller.errors.exceptions import ServiceError
 from controller.scheduling.sliced_scan import SlicedScan
-
-P = TypeVar("P")
 
 
 class ClientRejected(ServiceError):
@@ -24,7 +19,7 @@ class ClientRejected(ServiceError):
     client: ClientIdentity | None = None
 
 
-class _ActiveCall(Generic[P]):
+class _ActiveCall[P]:
     """An RPC in progress."""
 
     def __init__(self, identity: P, scope: asyncio.Timeout) -> None:
@@ -39,7 +34,7 @@ class _ActiveCall(Generic[P]):
             self._scope.reschedule(asyncio.get_running_loop().time())
 
 
-class ActiveCalls(Generic[P]):
+class ActiveCalls[P]:
     """The long-running RPCs of one listener.
 
     `check` must raise `ClientRejected` if a caller's credentials are no longer valid.

@@ -3,8 +3,6 @@
 Access rules are defined in `controller.auth.methods`, and grants in `controller.auth.bindings`.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Collection, Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Computes each principal's roles per domain from role bindings, configuration and certificates."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 

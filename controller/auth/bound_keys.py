@@ -1,7 +1,5 @@
 """Rejects node certificates that do not match the key in the node's TPM."""
 
-from __future__ import annotations
-
 import grpc
 
 from controller.auth.active_calls import ClientRejected

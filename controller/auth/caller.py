@@ -1,7 +1,5 @@
 """Caller information for request handlers and the authorizer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 from operator import attrgetter

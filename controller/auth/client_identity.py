@@ -8,8 +8,6 @@ used.
 Permissions are checked in `controller.auth.authorizer`.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager

@@ -1,7 +1,5 @@
 """Recognises machines from the domains that this controller served before a move, so that they can migrate."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Caller identities verified from a certificate or a token."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import ClassVar

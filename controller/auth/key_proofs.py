@@ -4,8 +4,6 @@ The child signs the fingerprint of its TLS certificate with its event signing ke
 of the certificate's key, so an attacker cannot replay the proof with a different certificate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

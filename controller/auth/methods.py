@@ -1,7 +1,5 @@
 """Per-method access rules and inputs, read from the method options in the API schema (`souverix/v1/options.proto`)."""
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 from typing import Any, Final, NamedTuple

@@ -3,8 +3,6 @@
 Permissions are checked in `controller.auth.authorizer`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

@@ -1,7 +1,5 @@
 """Fetches an OIDC provider's signing keys (OpenID Connect Discovery 1.0) and caches them on disk for offline use."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

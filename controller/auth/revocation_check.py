@@ -1,7 +1,5 @@
 """Rejects clients whose certificates are revoked according to `controller.fleet.revocation`."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import grpc

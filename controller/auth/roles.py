@@ -1,7 +1,5 @@
 """RBAC roles and their hierarchy."""
 
-from __future__ import annotations
-
 from controller.fleet.skew.enums import OpenEnum
 from souverix.v1 import options_pb2
 

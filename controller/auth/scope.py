@@ -1,7 +1,5 @@
 """Determines which domains a request acts on. Resources unknown to this controller map to `UNKNOWN_DOMAIN`."""
 
-from __future__ import annotations
-
 import enum
 from typing import Any, Final
 

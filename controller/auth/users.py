@@ -3,8 +3,6 @@
 A token is either issued by an OIDC provider or signed with the private key of the user's certificate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace

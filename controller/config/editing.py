@@ -1,7 +1,5 @@
 """Edits settings in a configuration file while preserving its comments."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

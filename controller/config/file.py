@@ -1,7 +1,5 @@
 """Loads and validates a replica's TOML configuration file. Each replica has its own file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict, fields
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The [history] section: retention of superseded values, with per-domain overrides."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Detects settings that differ from the event log. Such settings only provide initial values."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from controller.config.sections import ControllerConfig, SyncSection

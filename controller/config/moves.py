@@ -4,8 +4,6 @@ The service cannot write its own configuration file, so moves are recorded in `m
 an overlay.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
@@ -39,7 +37,7 @@ def read_moves(data_dir: Path) -> list[PastMove]:
     path = data_dir / FILE_NAME
     try:
         return decode_moves(path.read_bytes(), path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     except OSError as error:
         raise ConfigError(f"failed to read {path}: {error.strerror}") from error

@@ -1,7 +1,5 @@
 """Settings for external receivers: alert webhooks and audit log forwarding."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated

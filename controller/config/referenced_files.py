@@ -1,7 +1,5 @@
 """Lists the key, certificate and password files that a configuration refers to and a controller needs to start."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 `controller.config.file` loads the file and validates constraints that span several settings.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from datetime import timedelta

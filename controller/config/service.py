@@ -1,7 +1,5 @@
 """Finds the system service that uses a configuration file."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

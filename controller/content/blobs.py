@@ -7,8 +7,6 @@ write identical bytes. Every read verifies the digest, so corrupt data is never 
 Chunks are deduplicated across domains, but a domain must upload a chunk itself before it can read it (`owners.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterable
@@ -92,7 +90,7 @@ class BlobStore:
         for chunk in chunks:
             try:
                 data += await self.get(chunk)
-            except (ChunkMissing, OSError):
+            except ChunkMissing, OSError:
                 return None
             if len(data) > max_bytes:
                 raise InvalidChunk(f"the blob is larger than {max_bytes} bytes")

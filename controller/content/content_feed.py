@@ -3,8 +3,6 @@
 Content is stored outside the event log, so replicas must copy it from each other for it to survive a failover.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -5,21 +5,17 @@ writing an event. Each record is an empty file named after the digest and domain
 and replicas can share the directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from controller.content.content_feed import ContentFeed, Item
 from federation.events.identifiers import is_valid_id
 from souverix.files import sync_directory
 from souverix.internal.v1 import content_pb2
 from souverix.trust.digests import is_digest
-
-T = TypeVar("T")
 
 #: A single thread, so that a query sees every record whose write was started before it.
 _THREAD = ThreadPoolExecutor(1, "owners")
@@ -80,7 +76,7 @@ class OwnerIndex:
         parts = (name.partition(".") for name in sorted(names))
         return [ContentClaim(domain, f"sha256:{digits}") for digits, _, domain in parts]
 
-    async def _query(self, query: Callable[[], T]) -> T:
+    async def _query[T](self, query: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(_THREAD, query)
 
     def _is_recorded(self, claim: ContentClaim) -> bool:

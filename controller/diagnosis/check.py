@@ -4,8 +4,6 @@ The assembled replica uses a temporary directory and an empty log, so the check 
 live replica.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Command-line entry points for `souverix-controller check`, `doctor` and `support-bundle`."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Diagnoses why a replica is not serving or cannot reach its parent."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

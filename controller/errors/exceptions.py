@@ -1,7 +1,5 @@
 """Exceptions that are reported to clients. `controller/errors/status.py` maps them to gRPC status codes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 

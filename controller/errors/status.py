@@ -4,8 +4,6 @@ Every status carries an `ErrorInfo` with a reason, domain and metadata. Retryabl
 (AIP-193).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import timedelta
 from typing import Any

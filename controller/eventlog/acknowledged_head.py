@@ -5,8 +5,6 @@ like a valid, shorter log. The last seen head can be a second old, so the head i
 append. That file is never synced: it is exact after a process crash, and a lower bound after a power failure.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path
@@ -26,7 +24,7 @@ class AcknowledgedHead:
         """Return the stored offset, or 0 if the file is missing, damaged or belongs to another log file."""
         try:
             return int.from_bytes(verify_checksum(log_identity, self._path.read_bytes()), "big")
-        except (OSError, LogCorrupt):
+        except OSError, LogCorrupt:
             return 0
 
     def store(self, log_identity: str, next_offset: int) -> None:

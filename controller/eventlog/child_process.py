@@ -1,7 +1,5 @@
 """Runs long tasks in a child process, so that they do not delay RPCs."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -5,8 +5,6 @@ Usage: `PARENT_PID PROGRAM ARGUMENTS...`. Imports are kept to a minimum because 
 during the fork.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

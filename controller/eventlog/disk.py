@@ -1,7 +1,5 @@
 """Detects full or read-only disks, and opens SQLite files for reading on such disks."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sqlite3

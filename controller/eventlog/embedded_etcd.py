@@ -7,8 +7,6 @@ Snapshots must be frequent, because etcd keeps all requests since the last snaps
 Old revisions, most of which belong to the head key, are removed by revision-based auto-compaction.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

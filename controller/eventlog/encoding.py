@@ -8,8 +8,6 @@ Every stored value ends with a CRC-32 of its name and content. The chain alone w
 reader of the next commit, and would make damage look like a restore.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from zlib import crc32

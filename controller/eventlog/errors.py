@@ -3,8 +3,6 @@
 Adapters translate store-specific errors into these types, so that callers do not depend on the store.
 """
 
-from __future__ import annotations
-
 
 class LogError(Exception):
     """Base class for event log errors."""

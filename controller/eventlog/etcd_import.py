@@ -3,8 +3,6 @@
 Controllers reject a prefix that has a start key but no head key, so the start is written first and the head last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from controller.eventlog.encoding import ChainVerifier, add_checksum, encode_commit, encode_head, encode_record

@@ -1,7 +1,5 @@
 """The event log's key layout in etcd, and the mapping from etcd errors to log errors."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Elects the leader with an etcd lease: the leadership key exists only as long as its lease."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -4,8 +4,6 @@ Every append and trim is a single transaction that is conditional on the fencing
 before the method returns. This module does not cache any etcd data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Sequence
@@ -375,7 +373,7 @@ class EtcdLog:
         """Implements StoredLog.drop_cache."""
         await self._reader.close()
 
-    def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt], None]:
+    def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt]]:
         """Implements Log.follow."""
         return self._reader.follow(first_offset)
 

@@ -4,8 +4,6 @@ The next page is prefetched while the caller processes the current one. Tailing 
 when it reaches the end of the log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from array import array
@@ -186,14 +184,14 @@ class CommitReader:
             return ()
         try:
             kvs = (await prefetch).kvs
-        except (EtcdError, LogCorrupt, Trimmed):
+        except EtcdError, LogCorrupt, Trimmed:
             return ()
         if not kvs:
             return ()
         skip_count = first_offset - self._layout.parse_offset(kvs[0].key)
         return kvs[skip_count:] if 0 <= skip_count < len(kvs) else ()
 
-    async def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt], None]:
+    async def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt]]:
         """Implements Log.follow. Raises `LogRequestRejected` if etcd rejects the request."""
         chain = ChainVerifier(first_offset)
         backoff = RetryBackoff()
@@ -224,7 +222,7 @@ class CommitReader:
             except EtcdRequestRejected as error:
                 raise LogRequestRejected(str(error)) from error
 
-    async def _read_to_end(self, first_offset: int) -> AsyncGenerator[pb.RangeResponse, None]:
+    async def _read_to_end(self, first_offset: int) -> AsyncGenerator[pb.RangeResponse]:
         """Yield prefetched pages from `first_offset` to the end of the log. The last page is empty."""
         fetch_task = asyncio.create_task(self.read_page(first_offset))
         try:

@@ -1,7 +1,5 @@
 """The replica registry in etcd, and membership operations on the etcd cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

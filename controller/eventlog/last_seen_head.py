@@ -3,8 +3,6 @@
 A small local file records the store identity and the last log head that this replica saw.
 """
 
-from __future__ import annotations
-
 import enum
 import json
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Single-replica logs, stored in SQLite or a standalone embedded etcd, and their one-time move to a shared etcd."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -57,7 +55,7 @@ class MovedLog:
         """Reads the marker, or returns None if the log has not been moved. Raises `LogCorrupt`."""
         try:
             return cls(**select_known_fields(cls, json.loads((data_dir / MOVED_FILE).read_bytes())))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         except (OSError, ValueError, TypeError) as error:
             raise LogCorrupt(f"failed to read {data_dir / MOVED_FILE}: {error}") from error

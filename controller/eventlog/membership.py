@@ -5,8 +5,6 @@ requires a working log. Every member has the CA key, just as every replica has a
 expiry would therefore add no security, and omitting it means that a wrong clock cannot partition the cluster.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 from dataclasses import asdict, dataclass

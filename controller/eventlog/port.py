@@ -7,8 +7,6 @@ are in the archive (`controller/eventlog/archive`).
 This module must not import an adapter, a store client, or anything that performs I/O.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass
@@ -150,7 +148,7 @@ class Log(Protocol):
         Raises IndexError if `offset` is beyond the end, and HashUnknown, LogUnavailable or LogCorrupt.
         """
 
-    def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt], None]:
+    def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt]]:
         """Tail the log from `first_offset`, yielding every commit exactly once and in order.
 
         Existing commits are read in pages first. Retries through store outages. Raises LogCorrupt, LogRequestRejected.

@@ -1,7 +1,5 @@
 """A cache of recent parsed commits, which serves sync sessions that have caught up."""
 
-from __future__ import annotations
-
 from collections import deque
 from itertools import islice
 

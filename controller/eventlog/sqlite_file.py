@@ -1,7 +1,5 @@
 """Schema, verification, space management and error classification for the SQLite log file."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager

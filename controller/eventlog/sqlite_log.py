@@ -10,8 +10,6 @@ On a full or read-only disk, only writes fail. The log can still be opened and r
 through the lock. The next successful commit persists the election.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import fcntl
@@ -22,7 +20,6 @@ from collections.abc import AsyncGenerator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
-from typing import TypeVar
 
 from controller.eventlog import sqlite_file
 from controller.eventlog.acknowledged_head import AcknowledgedHead
@@ -62,7 +59,6 @@ COMMIT_ATTEMPTS = 3
 PAGE_BYTES = 4 * MAX_COMMIT_BYTES
 """Target size of the pages that `follow` yields. Larger pages do not improve throughput."""
 
-T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 
@@ -211,7 +207,7 @@ class SqliteLog:
         """Implements StoredLog.drop_cache."""
         await self._run(lambda: self._connection.execute("PRAGMA shrink_memory").close())
 
-    async def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt], None]:
+    async def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt]]:
         """Implements Log.follow."""
         chain = ChainVerifier(first_offset)
         while True:
@@ -260,7 +256,7 @@ class SqliteLog:
         """Implements Log.current_leader."""
         return await self._run(self._get_current_leader)
 
-    async def _run(self, work: Callable[[], T]) -> T:
+    async def _run[T](self, work: Callable[[], T]) -> T:
         """Run a blocking function on the log's worker thread, and translate its errors."""
 
         def run_translating_errors() -> T:

@@ -1,10 +1,8 @@
 """A view of the replicated state with hypothetical values, for previews."""
 
-from __future__ import annotations
-
 from controller.fleet.state_view import StateView, committed_state
 from federation.events.codec import Write
-from federation.events.identifiers import B, Key, Origin
+from federation.events.identifiers import Key, Origin
 from federation.events.merge import Siblings
 from federation.state.state import FederationState
 from souverix.internal.v1.event_pb2 import Event
@@ -20,7 +18,7 @@ class AssumedState:
         self.state = state
         self.writes: dict[Key, Write] = {}
 
-    def assume(self, key: Key[B], value: B) -> None:
+    def assume[B](self, key: Key[B], value: B) -> None:
         """Replaces all values of a key in this view."""
         event = Event()
         getattr(event, key.aspect).CopyFrom(value)
@@ -39,11 +37,11 @@ class AssumedState:
             raw=event.SerializeToString(),
         )
 
-    def siblings(self, key: Key[B]) -> Siblings[B]:
+    def siblings[B](self, key: Key[B]) -> Siblings[B]:
         """See `StateView.siblings`."""
         return (self.writes[key],) if key in self.writes else self.state.siblings(key)
 
-    def winner(self, key: Key[B]) -> Write[B] | None:
+    def winner[B](self, key: Key[B]) -> Write[B] | None:
         """See `StateView.winner`."""
         return self.writes[key] if key in self.writes else self.state.winner(key)
 

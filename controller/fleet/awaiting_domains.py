@@ -4,8 +4,6 @@ Until the join, an ancestor's controller serves the domain. A node that enrolled
 controller, and a secret would be encrypted with a key that the new controller does not have.
 """
 
-from __future__ import annotations
-
 from federation.errors import WrongState
 from federation.rules.authority import AuthorityTable
 

@@ -1,7 +1,5 @@
 """Describes what a controller's backlog holds delay (`controller/fleet/assignment/backlog_holds.py`)."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 from typing import Final

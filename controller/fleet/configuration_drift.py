@@ -5,8 +5,6 @@ normalised so that formatting differences are not reported as drift: nulls and e
 numbers are compared by value, and strings such as "5" and "true" equal the corresponding number or boolean.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import math

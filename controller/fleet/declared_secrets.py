@@ -1,7 +1,5 @@
 """Finds the secrets in policies and node overrides."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history

@@ -1,7 +1,5 @@
 """Merges configuration documents as JSON merge patches (RFC 7386). Lists are replaced, not merged."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from google.protobuf.struct_pb2 import NULL_VALUE, Struct, Value

@@ -3,8 +3,6 @@
 The nearest declaration wins, except that a subdomain cannot lift a requirement or observe-only mode.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from controller.fleet.state_view import StateView, get_authority_table

@@ -3,8 +3,6 @@
 This module validates new waivers and decides which differences they cover. Drift is computed in `twin/drift.py`.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 

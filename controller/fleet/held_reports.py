@@ -1,7 +1,5 @@
 """Finds a node's latest report, which is the published report or a held one (`controller.fleet.gauges`)."""
 
-from __future__ import annotations
-
 from controller.fleet.state_view import StateView, Winners, committed_state
 from federation.events.aspects import ACTUAL_STATE, LOCAL_REPORT
 from federation.events.codec import Write

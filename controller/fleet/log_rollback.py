@@ -4,8 +4,6 @@ Restoring a backup rolls the log back once. A cloned controller running alongsid
 rollbacks, so the record counts repeats and the controller backs off exponentially.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from copy import deepcopy

@@ -2,8 +2,6 @@
 relevant nodes. Enrollments are evicted too, because every node has one.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 from controller.fleet.lifecycle.evidence import is_stable

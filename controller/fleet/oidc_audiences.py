@@ -4,8 +4,6 @@ Each controller publishes a digest of its issuer and audience in its own domain.
 digests, which also works for siblings and across an air gap.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict
 

@@ -6,8 +6,6 @@ when its audit entry is applied. Because the counts are rebuilt from the log, a 
 predecessor did not write.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import islice
 from typing import NamedTuple

@@ -10,8 +10,6 @@ A domain's controller settings are stored in its authority record. Only ChangeAu
 other write to that record, such as a join or a transfer, carries the provenance forward (see `Proposal.write`).
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple

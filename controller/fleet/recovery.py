@@ -30,8 +30,6 @@ in case a forgotten child has them.
 This design is specific to Souverix.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from controller.fleet import log_rollback

@@ -1,7 +1,5 @@
 """Writes the records that replace a child controller, for `join` and for manual registration."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import deepcopy
 

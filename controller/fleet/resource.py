@@ -4,11 +4,9 @@ The resource "domains/DOMAIN/COLLECTION/ID" is stored under the subject "COLLECT
 and another records whether it exists.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -30,11 +28,9 @@ from federation.events.identifiers import Aspect, Key, is_valid_id
 from federation.state.state import FederationState
 from souverix.v1 import job_pb2, policy_pb2
 
-M = TypeVar("M", bound=Message)
-
 
 @dataclass(frozen=True)
-class ResourceKind(Generic[M]):
+class ResourceKind[M: Message]:
     """Describes how one kind of resource is named, stored and read."""
 
     #: The API message type. Standard fields such as `etag` are populated if the message has them.
@@ -147,7 +143,7 @@ POLICY = ResourceKind(policy_pb2.Policy, "policies", aspects.POLICY)
 
 
 @dataclass(frozen=True)
-class SingletonKind(ResourceKind[M]):
+class SingletonKind[M: Message](ResourceKind[M]):
     """A resource kind with exactly one instance per domain. The value is empty until it is first written."""
 
     deletable: bool = False

@@ -4,8 +4,6 @@ Each write that adds a secret also stores a `SecretsAdded` record. These records
 does not have to read any revision or node that has no secret.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Reads the state of each domain's secret encryption keys: which key is current, and which controllers are excluded."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping

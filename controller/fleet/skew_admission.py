@@ -10,8 +10,6 @@ For example, with a role of level 2 and a zone at level 1:
     remove a member from the root domain's binding  accepted, because the role is unchanged
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 They work on both the committed state and uncommitted proposals.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 from collections.abc import Iterable, Sequence
@@ -18,7 +16,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from federation.events.aspects import EXISTENCE
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
-from federation.events.identifiers import Aspect, B, Key, as_key
+from federation.events.identifiers import Aspect, Key, as_key
 from federation.events.merge import Siblings, conflicting_writes, pick_winner
 from federation.rules.authority import AuthorityTable
 from federation.rules.streams import get_own_stream
@@ -39,32 +37,32 @@ EXISTENCE_CACHE_SIZE = 20_000
 class StateView(Protocol):
     """Read access to the replicated state. Implemented by `FederationState`, `Proposal` and `StateScan`."""
 
-    def siblings(self, key: Key[B]) -> Siblings[B]:
+    def siblings[B](self, key: Key[B]) -> Siblings[B]:
         """Returns the concurrent values of a key: the writes that no other write supersedes."""
 
-    def winner(self, key: Key[B]) -> Write[B] | None:
+    def winner[B](self, key: Key[B]) -> Write[B] | None:
         """Returns the winning write of a key, or None if the key was never written."""
 
 
 class Winners(Protocol):
     """A subject's winning writes by aspect. Describes a dict whose value type depends on the key."""
 
-    def get(self, aspect: Aspect[B], /) -> Write[B] | None:
+    def get[B](self, aspect: Aspect[B], /) -> Write[B] | None:
         """Returns the winning write for an aspect, or None."""
 
     def items(self) -> Iterable[tuple[Aspect, Write]]:
         """Returns all aspects with their writes."""
 
-    def __getitem__(self, aspect: Aspect[B], /) -> Write[B]: ...
+    def __getitem__[B](self, aspect: Aspect[B], /) -> Write[B]: ...
 
 
 class Bodies(Protocol):
     """A subject's current values by aspect. Describes a dict whose value type depends on the key."""
 
-    def get(self, aspect: Aspect[B], /) -> B | None:
+    def get[B](self, aspect: Aspect[B], /) -> B | None:
         """Returns the value of an aspect, or None."""
 
-    def __getitem__(self, aspect: Aspect[B], /) -> B: ...
+    def __getitem__[B](self, aspect: Aspect[B], /) -> B: ...
 
     def __contains__(self, aspect: object, /) -> bool: ...
 

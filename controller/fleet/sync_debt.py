@@ -1,7 +1,5 @@
 """Counts the changes that a node has yet to apply. The counts are derived from the node's drift."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from controller.fleet.drift_waivers import CONFIGURATION_FIELD, POLICY_FIELD, UPDATER_FIELD, VERSION_FIELD

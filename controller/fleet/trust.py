@@ -3,8 +3,6 @@
 `controller.features.rotation` writes the record.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib

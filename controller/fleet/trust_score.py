@@ -6,8 +6,6 @@ A set of concerns is a bitmask. `TrustEvidence` contains the concerns derived fr
 in the node's read model row. Concerns that depend on time, releases or CAs are evaluated at read time.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 from typing import Any, Final, NamedTuple

@@ -6,8 +6,6 @@ The API has no authentication, so every local user can send commands to the node
 no components, applications, scripts or forwarded ports, and no log but its own. The API cannot add any of these.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """`souverix-controller genesis`, which runs on the machine that has the offline root key."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import BinaryIO
 

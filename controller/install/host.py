@@ -7,8 +7,6 @@ The service user owns `data_dir` and its parent and could plant symlinks in them
 permissions before working in those directories.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

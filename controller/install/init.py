@@ -1,7 +1,5 @@
 """`souverix-controller init`: creates a federation with its root controller on this host."""
 
-from __future__ import annotations
-
 import os
 import secrets
 from pathlib import Path

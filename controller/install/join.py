@@ -1,7 +1,5 @@
 """`souverix-controller join`: installs a child controller or a replica on this host using a join token."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The options of `init` and `join` that select the event log's backend, and their preflight check."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

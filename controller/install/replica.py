@@ -5,8 +5,6 @@ per-replica settings replaced. The backup contains the domain's CA key, which pr
 transferred offline.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import tomllib

@@ -4,8 +4,6 @@ When run as root, the command writes data as the service user. That user created
 untrusted, and root itself writes files only to the configuration directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from itertools import takewhile

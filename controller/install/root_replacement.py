@@ -4,8 +4,6 @@ The command only prepares the key store. The controller publishes the new keys w
 (`controller.replica.root_replacement`).
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Sequence
 from contextlib import suppress

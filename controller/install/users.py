@@ -1,7 +1,5 @@
 """`souverix-controller issue-user`: issues a user certificate when no administrator can create a join token."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

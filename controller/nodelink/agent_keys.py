@@ -5,8 +5,6 @@ any key is accepted (trust on first use). The key stays pinned until an operator
 bound to another key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -49,7 +47,7 @@ def is_bound_to_certificate(state_view: StateView, revocations: Revocations, dom
     try:
         identity = Identity.parse(pin.certificate_identity)
         fingerprint = bytes.fromhex(pin.certificate)
-    except (NameInvalid, ValueError):
+    except NameInvalid, ValueError:
         return False
     if committed_state(state_view).authority.get_record(identity.domain) is None:
         # The site has moved, and the revocations of its former domain were copied to the new domain.

@@ -3,8 +3,6 @@
 The statements are evaluated in `controller/fleet/attestation`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -1,7 +1,5 @@
 """Records and audits attestation results. Audit entries for rejected statements are rate-limited."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Sequence
 from typing import Any

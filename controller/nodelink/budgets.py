@@ -11,8 +11,6 @@ For example, at 1 KiB/s with a 1 MiB burst, a node that was offline for an hour 
 After that, it is limited to 1 KiB/s.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 

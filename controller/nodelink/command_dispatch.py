@@ -8,8 +8,6 @@ commit, and adds its records to it, which saves a commit. It does so only if tha
 commands. The rules of delivery read the committed state, and would miss a freeze or a revocation in the same commit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -242,7 +240,7 @@ class Dispatcher:
                 return False
             try:
                 await outcome
-            except (JournalError, LogError):
+            except JournalError, LogError:
                 # If the outcome is unknown, the term ends, and the next leader goes by the log.
                 commands = set(map(_get_command_key, self._round.drafted_hlcs))
                 self._round = _plan_round(deliverer.retract(commands, self._round.effects))

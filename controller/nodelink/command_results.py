@@ -1,7 +1,5 @@
 """Prepares a node's command result, which is untrusted input, for the event log."""
 
-from __future__ import annotations
-
 from controller.fleet.commands.script_results import enforce_result_limit, sanitize_result
 from controller.pki.script_output import encrypt_restricted_output
 from controller.replica.replica import Replica

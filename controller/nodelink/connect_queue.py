@@ -6,8 +6,6 @@ stages have priority, so reconnects in progress finish before new ones start. No
 avoids repeated TLS handshakes, and a node that disconnects is removed from the queue.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import enum

@@ -7,8 +7,6 @@ grace period of a failover. Records also arrive from elsewhere: a move copies th
 restore or a rebuild. Each such record is compared with the node's actual link, and replaced if it differs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -347,7 +345,7 @@ class ConnectivityRecorder:
         if not expected_nodes:
             await self.last_observation.update()
 
-    async def _iter_link_states(self) -> AsyncGenerator[tuple[str, str, connectivity_pb2.LinkState], None]:
+    async def _iter_link_states(self) -> AsyncGenerator[tuple[str, str, connectivity_pb2.LinkState]]:
         """Yields (subject, domain, link state) for this controller's nodes."""
         state = self._replica.state
         for domain in sorted(self._served_domains):

@@ -8,8 +8,6 @@ The loss of a recorded connection is never delayed, because a dead node would be
 such record follows the rate-limited record of a connection, so the exemption at most doubles the rate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import islice
 from typing import NamedTuple

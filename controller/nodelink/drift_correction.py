@@ -4,8 +4,6 @@ A node receives its desired state when its session is unlocked and whenever that
 `controller/fleet/assignment/desired_state.py` builds the content. Key rotations are sent along with it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 

@@ -5,8 +5,6 @@ duplicate is only reported if two attempts are far apart in time, and a differen
 node's own controller throughout. Times are monotonic seconds.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import NamedTuple
 

@@ -12,8 +12,6 @@ Invariant: a node cannot start a new incarnation, and thus recovery mode, unless
 - The placement epoch is neither signed nor compared, because a revocation can lower it without a rollback.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Publishes held reports and acknowledges value limits. `controller.fleet.gauges` makes the decisions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import Final

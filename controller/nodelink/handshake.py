@@ -1,7 +1,5 @@
 """Checks an agent's hello frame, and enrolls unknown nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The `reconnect_incident` records and their audit entries are rate-limited. A nod
 quarantined.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Any
 

@@ -6,8 +6,6 @@ records were true a moment ago. After a long outage, a restore or a rebuild, the
 The time is kept as the modification time of an empty local file, so it survives a restart and costs no log space.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

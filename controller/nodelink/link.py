@@ -1,7 +1,5 @@
 """The stream to one agent: its outbox, fencing of outgoing frames, and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque
@@ -295,7 +293,7 @@ class Link:
             self.end_reason = reason
             self._wake_sender.set()
 
-    async def frames(self) -> AsyncGenerator[nodelink_pb2.ConnectResponse, None]:
+    async def frames(self) -> AsyncGenerator[nodelink_pb2.ConnectResponse]:
         """Yields outgoing frames until the link ends. Checks the lease immediately before each frame."""
         self._task = asyncio.current_task()
         try:

@@ -1,7 +1,5 @@
 """State that all agent sessions of one replica share: links, the connect queue, replay slots and staged backlogs."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """The in-memory table of connected nodes, with idle timeouts and heartbeat timing."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import replace

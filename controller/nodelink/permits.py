@@ -3,8 +3,6 @@
 The rules are in `controller/fleet/assignment/permits.py`.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from functools import partial

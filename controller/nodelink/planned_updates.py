@@ -3,8 +3,6 @@
 The rules are in `controller/fleet/attestation/baseline.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import reduce
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Tracks the progress of active and recently finished backlog replays. Times are monotonic seconds."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ counted. The event that stores the counters carries the report's sequence number
 report is durable too.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Container, Iterable, Sequence
 from typing import NamedTuple

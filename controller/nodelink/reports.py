@@ -10,8 +10,6 @@ Reports from all links are batched into shared commits, because a commit costs f
 submits its own request to the journal, so an error for one node does not affect other nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

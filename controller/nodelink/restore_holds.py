@@ -3,8 +3,6 @@
 `controller/fleet/assignment/restore_review.py` has the rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The `NodeLinkService` gRPC service. Each agent stream is handled by an `AgentSession`."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -70,7 +68,7 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
 
     async def Connect(  # noqa: N802 name defined by the gRPC service
         self, request_iterator: AsyncIterator[Request], context: Any
-    ) -> AsyncGenerator[Response, None]:
+    ) -> AsyncGenerator[Response]:
         """Serves one agent's stream."""
         session = AgentSession(self.link_manager, request_iterator, context.peer())
         # Avoid `context.add_done_callback`, which creates a reference cycle inside gRPC.

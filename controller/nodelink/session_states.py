@@ -3,8 +3,6 @@
 A session belongs to a node, not to a stream: a relay's stream carries many sessions.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from typing import Final

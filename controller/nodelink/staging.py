@@ -7,8 +7,6 @@ The hash chain covers reports rather than chunks. For example, if the link break
 agent resumes at report 41 and is free to choose different chunk boundaries. This design is specific to Souverix.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import OrderedDict
 from collections.abc import Callable

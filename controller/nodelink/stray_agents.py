@@ -5,8 +5,6 @@ restore or a revocation removes a move that the agent has already followed. No l
 agent's calls are the only evidence.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from controller.fleet.attention.signals import StrayAgent

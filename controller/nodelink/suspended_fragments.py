@@ -1,7 +1,5 @@
 """Retains partially received frames when a stream breaks, so that the peer can resume on its next stream."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from souverix.transport.flow import new_reassembler

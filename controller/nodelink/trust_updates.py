@@ -1,7 +1,5 @@
 """Sends the current trust bundle (root and intermediate CAs) to agents whose bundle is outdated."""
 
-from __future__ import annotations
-
 import asyncio
 
 from controller.auth.client_identity import CertificateAuthenticator

@@ -1,7 +1,5 @@
 """Reads the root domain's initial CA from `trust.certificate_authority`, and verifies a CA's position in the tree."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator
 from pathlib import Path

@@ -3,8 +3,6 @@
 The attention queue decides which of them are close to expiry.
 """
 
-from __future__ import annotations
-
 import heapq
 import shlex
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Loads certificates and keys at replica startup. Raises `ConfigError` if they are unusable."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import astuple, replace
 from datetime import datetime

@@ -4,8 +4,6 @@ A controller derives its own keys from a random seed in the shared key store, so
 were created after it was taken. The keys of ancestor domains are stored in the event log, wrapped for this controller.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import secrets

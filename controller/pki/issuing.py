@@ -1,12 +1,9 @@
 """Issues certificates from the domain's CA, if this controller has its key. Callers handle authorization."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from datetime import datetime, timedelta
 from functools import lru_cache
 from pathlib import Path
-from typing import TypeVar
 
 from cryptography import x509
 
@@ -34,9 +31,6 @@ from souverix.trust.errors import CertificateRejected, FilesUnusable, KeyUnreada
 from souverix.trust.files import ReloadedCa
 from souverix.trust.identity import Kind, get_domain_dns_name, get_node_server_name
 from souverix.trust.keys import NamedKey
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 
 class Issuer:
@@ -112,14 +106,14 @@ class Issuer:
         """Whether the CA key is in a PKCS#11 token. Raises `CaUnavailable`."""
         return isinstance(self.current_ca().key, NamedKey)
 
-    async def sign(self, sign: Callable[..., T], *arguments: object) -> T:
+    async def sign[T](self, sign: Callable[..., T], *arguments: object) -> T:
         """Calls a function that signs with the CA key.
 
         The function may run in another thread, so it must not read the replicated state.
         """
         return await self.queue.run(sign, *arguments) if self.uses_pkcs11 else sign(*arguments)
 
-    async def submit(
+    async def submit[T, R](
         self, submit: Callable[[Callable[[Proposal], T]], Awaitable[R]], decide: Callable[[Proposal], T]
     ) -> R:
         """Submits a write whose `decide` callback calls `issue` or `sign_in_decision`. The callback may run several
@@ -127,7 +121,7 @@ class Issuer:
         """
         return await self.queue.submit(submit, decide)
 
-    def sign_in_decision(self, sign: Callable[..., T], *arguments: object) -> T:
+    def sign_in_decision[T](self, sign: Callable[..., T], *arguments: object) -> T:
         """Like `sign`, but for use in the `decide` callback of `submit`. The callback must pass the same arguments each
         time it runs.
         """

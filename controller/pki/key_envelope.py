@@ -4,8 +4,6 @@
 remainder  the shared keys, encrypted by `StorageCipher`
 """
 
-from __future__ import annotations
-
 from controller.pki.key_store import SharedKeys
 from controller.pki.storage_cipher import StorageCipher
 from souverix.trust.errors import KeyUnreadable

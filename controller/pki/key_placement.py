@@ -1,7 +1,5 @@
 """Moves the domain's CA keys from the key store into the PKCS#11 token configured in `ca.key`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import cast

@@ -13,8 +13,6 @@ Each replica also copies the keys to its local key store, from which the leader 
 moved or restored. This design is specific to Souverix.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterator, Mapping

@@ -8,8 +8,6 @@ Files in the configuration only provide initial values, and are used until the c
 `controller.pki.key_sharing` distributes `shared.json` to all replicas.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 import time

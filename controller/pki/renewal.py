@@ -3,8 +3,6 @@
 `controller.features.access.certificates` then reloads the files, just as it does after a manual replacement.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -7,8 +7,6 @@ The proof is a keyed digest of the controller's incarnation. All replicas have t
 failover. Every restore starts an incarnation that was never used before, so an earlier proof is worthless.
 """
 
-from __future__ import annotations
-
 import hmac
 
 from controller.pki.storage_cipher import StorageCipher

@@ -1,7 +1,5 @@
 """Loads the configured root of trust and verifies at startup that it matches the event log."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from controller.config.sections import ConfigError, ControllerConfig, TrustSection

@@ -4,8 +4,6 @@ A result is part of a delivery event, which replicates upstream whatever the pol
 encrypts the output with its storage key, which no other controller has.
 """
 
-from __future__ import annotations
-
 from controller.fleet.commands.script_results import copy_status
 from controller.pki.storage_cipher import StorageCipher
 from federation.state.data_policy import BLOBS, restricting_domain

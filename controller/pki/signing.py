@@ -1,7 +1,5 @@
 """Controller signing keys: Ed25519 (RFC 8032), stored in PEM files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from cryptography.hazmat.primitives.hashes import SHA256

@@ -4,8 +4,6 @@ In a planned change (`federation.writes.key_change`), all replicas store the nex
 them switches when it applies the grant, so a failover is safe at any point. Former keys are not kept.
 """
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

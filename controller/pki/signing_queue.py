@@ -5,12 +5,10 @@ runs again once the signature is ready. As a result, nothing is signed for a rej
 signing fails.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 from federation.writes.proposal import Proposal
 from souverix.trust.errors import KeyUnavailable
@@ -23,9 +21,6 @@ MAX_WAIT_S = 8.0
 
 #: Maximum number of runs per decision. A decision needs up to two signatures, and more if the CA rotates meanwhile.
 MAX_RUNS = 5
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 
 class _SignatureNeeded(Exception):
@@ -43,7 +38,7 @@ class SigningQueue:
         #: The completed (call, result) pairs for the running decision, or None outside a decision.
         self._completed_calls: list[tuple[object, Any]] | None = None
 
-    async def run(self, sign: Callable[..., T], *arguments: object) -> T:
+    async def run[T](self, sign: Callable[..., T], *arguments: object) -> T:
         """Calls a signing function in the worker thread. Raises `KeyUnavailable` or the function's own errors."""
         try:
             return await self._run_in_thread(sign, *arguments)
@@ -51,7 +46,7 @@ class SigningQueue:
             self.problem = str(error)
             raise
 
-    async def _run_in_thread(self, sign: Callable[..., T], *arguments: object) -> T:
+    async def _run_in_thread[T](self, sign: Callable[..., T], *arguments: object) -> T:
         if self._waiting_count >= MAX_WAITING:
             raise KeyUnavailable(f"the PKCS#11 token is too slow: {MAX_WAITING} signing requests are already queued")
         self._waiting_count += 1
@@ -63,7 +58,7 @@ class SigningQueue:
         finally:
             self._waiting_count -= 1
 
-    async def submit(
+    async def submit[T, R](
         self, submit: Callable[[Callable[[Proposal], T]], Awaitable[R]], decide: Callable[[Proposal], T]
     ) -> R:
         """Submits a write whose `decide` callback calls `get_signature`. Raises `KeyUnavailable` or any error from
@@ -86,7 +81,7 @@ class SigningQueue:
             completed_calls.append((call, await self.run(*call)))
         raise KeyUnavailable("the data to be signed changed repeatedly while the PKCS#11 token was signing it")
 
-    def get_signature(self, sign: Callable[..., T], *arguments: object) -> T:
+    def get_signature[T](self, sign: Callable[..., T], *arguments: object) -> T:
         """Returns a signing function's result from inside a decision. Every run must pass equal arguments.
 
         Raises:

@@ -5,8 +5,6 @@ the signing key keeps the storage key, and a replaced controller gets a new one.
 needs no nonce and therefore stays safe when a machine is rolled back.
 """
 
-from __future__ import annotations
-
 import hmac
 
 from cryptography.exceptions import InvalidTag

@@ -5,8 +5,6 @@ the `blobs_hash` column. Reading one of them gives the references of all. A grou
 affect another domain by finding a hash collision. Evicted nodes without a row are grouped by the hash in their flags.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 

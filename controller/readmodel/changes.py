@@ -1,7 +1,5 @@
 """Notifies watchers of commits through bounded queues. A slow watcher is dropped rather than blocking the writer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import contextmanager
@@ -29,7 +27,7 @@ class Subscription:
         except asyncio.QueueFull:
             self._dropped = True
 
-    async def commits(self) -> AsyncGenerator[AppliedCommit, None]:
+    async def commits(self) -> AsyncGenerator[AppliedCommit]:
         """Yields all commits since the subscription started, in order. Raises `SlowWatcher` after a queue overflow."""
         while True:
             self._raise_if_dropped()
@@ -39,8 +37,6 @@ class Subscription:
         """Returns the next commit, or None after `timeout_s`. Raises `SlowWatcher` after a queue overflow."""
         self._raise_if_dropped()
         try:
-            # Avoid `wait_for`: before Python 3.12, it can swallow a cancellation that coincides with a result. That
-            # happens when a commit revokes the watcher's own certificate.
             async with asyncio.timeout(timeout_s):
                 return await self._queue.get()
         except TimeoutError:

@@ -18,8 +18,6 @@ A policy edit can change a million rows within seconds. Such rows are saved over
 as pending, because every row contains a digest of the policies that it was compared with.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator

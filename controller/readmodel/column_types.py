@@ -7,8 +7,6 @@ types are interned. The default applies to nodes that have no value. Each `Field
 sorting and grouping. Every column is checkpointed, so an interned type must consist of scalars, bytes and tuples.
 """
 
-from __future__ import annotations
-
 import enum
 from dataclasses import KW_ONLY, dataclass, replace
 from functools import cached_property

@@ -6,13 +6,11 @@ A node needs about 300 bytes; a million nodes need about 285 MiB.
 `await` must therefore keep their interner too. Only the codes of the "domain" column are permanent.
 """
 
-from __future__ import annotations
-
 import sys
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from operator import attrgetter, le
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -24,10 +22,8 @@ from controller.readmodel.node_summary import COLUMNS, NodeSummary, build_summar
 from controller.readmodel.totals import COUNTED_FIELDS, EVIDENCE_FIELDS, Totals
 from souverix.v1.drift_pb2 import DriftDelay
 
-V = TypeVar("V", bound=Hashable)
 
-
-class Interner(Generic[V]):
+class Interner[V: Hashable]:
     """Maps values to consecutive integer codes. A code is never reassigned."""
 
     __slots__ = ("__weakref__", "_codes", "values")
@@ -56,7 +52,7 @@ class Interner(Generic[V]):
         return [code for code in map(self._codes.get, values) if code]
 
 
-class CachedPredicate(Generic[V]):
+class CachedPredicate[V: Hashable]:
     """A predicate over interned values that is evaluated only once per distinct value."""
 
     __slots__ = ("_interner", "_predicate", "_results")
@@ -543,7 +539,7 @@ _MINIMA, _MAXIMA, _ = zip(*_RANGES.values(), strict=True)
 def _clamp_summary(summary: NodeSummary) -> NodeSummary:
     """Clamps a summary's integers to the ranges of their columns, because peers can send arbitrary values."""
     values = _get_integers(summary)
-    if all(map(le, _MINIMA, values)) and all(map(le, values, _MAXIMA)):
+    if all(map(le, _MINIMA, values, strict=True)) and all(map(le, values, _MAXIMA, strict=True)):
         return summary
     clamped_values: dict[str, Any] = {name: _clamp(name, value) for name, value in zip(_RANGES, values, strict=True)}
     return summary._replace(**clamped_values)

@@ -1,7 +1,5 @@
 """Refreshes drift comparisons after a policy change. Python code runs once per group of equivalent rows."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 A summary combines the counts from `totals` with controller reachability and the time of the oldest report.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -10,8 +10,6 @@ identify their limits, so after a limit has changed, no cached comparison matche
 This design is specific to Souverix. The comparison itself is in `controller/fleet/twin/drift.py`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -4,8 +4,6 @@ A field is named by its path in `souverix.v1.Node`, or by a short name. The shor
 followed by a component name, as in "version.sip".
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

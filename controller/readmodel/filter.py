@@ -4,8 +4,6 @@ An unset field has the zero value of its type. Missing timestamps, durations, op
 comparison except `!=`, which is always the negation of `=`.
 """
 
-from __future__ import annotations
-
 import functools
 import operator
 from collections.abc import Callable, Sequence

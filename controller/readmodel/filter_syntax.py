@@ -5,8 +5,6 @@ than `AND`. `NOT` and `-` negate, parentheses group, and `:` is the "has" operat
 supported.
 """
 
-from __future__ import annotations
-
 import operator
 import re
 from collections.abc import Callable
@@ -242,7 +240,7 @@ def parse_time(text: str) -> tuple[int, bool] | None:
     offset = "+00:00" if match[4] in "zZ" else match[4]
     try:
         parsed = datetime.fromisoformat(f"{match[1]}T{match[2]}{offset}").astimezone(UTC)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     nanoseconds = int((match[3] or "").ljust(9, "0"))
     milliseconds = int(parsed.timestamp()) * 1000 + nanoseconds // 1_000_000

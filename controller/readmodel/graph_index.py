@@ -1,7 +1,5 @@
 """Maintains an index of the declared edges in the relationship graph."""
 
-from __future__ import annotations
-
 import contextlib
 
 from controller.fleet.graph.edges import RELATIONSHIPS, DeclaredEdges, get_declared_edge, load_declared_edges

@@ -1,7 +1,5 @@
 """Counts nodes by the values of one field, such as a version, a label or a connectivity mode."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

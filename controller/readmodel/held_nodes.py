@@ -1,7 +1,5 @@
 """Finds the nodes that are or may be held after a restore (`controller/fleet/assignment/restore_holds.py`)."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import numpy as np

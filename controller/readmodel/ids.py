@@ -4,8 +4,6 @@ IDs are never reused, so neither are rows. The IDs are stored in one byte array 
 30 bytes per node instead of 150 for a dictionary. New IDs are buffered in a small dictionary and merged in batches.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection
 from typing import Literal

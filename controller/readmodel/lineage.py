@@ -4,8 +4,6 @@ Every event references the events for the same key that its writer had seen. Rea
 search: each step is a single read from the event log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -13,8 +13,6 @@ The amount of work depends on the change:
 The rows and the pending nodes are checkpointed with the state (see `column_checkpoint.py`), so a restart resumes here.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Selects representative nodes, so that validating a write does not have to read the whole fleet."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import lru_cache, partial
 from itertools import chain, islice

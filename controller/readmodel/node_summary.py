@@ -10,8 +10,6 @@ be updated on their own. The other fields are derived from `SummaryDraft.bodies`
 The exception is drift, which checks measurements against value limits. `report_digest` therefore covers the results.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sys
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ This shortcut applies only while a node's `report_digest` stays the same (see `n
 change or a crossed limit has a different digest, and the node is then read in full.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ Pagination is keyset-based: a page token contains the sort values of the last ro
 or removed.
 """
 
-from __future__ import annotations
-
 import json
 from bisect import bisect_left
 from dataclasses import replace
@@ -106,7 +104,7 @@ def read_cursor(encoded: str, order: tuple[OrderField, ...]) -> Cursor:
     """Parses the cursor in a page token. Raises `InvalidWrite` if it is malformed or does not match `order`."""
     try:
         cursor = json.loads(encoded)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         cursor = None
     keys = [key.field for key in order if key.field.type is not FieldType.ID]
     if (
@@ -114,7 +112,7 @@ def read_cursor(encoded: str, order: tuple[OrderField, ...]) -> Cursor:
         or len(cursor) != len(keys) + 1
         or not isinstance(cursor[-1], str)
         or not cursor[-1].isascii()
-        or not all(map(_is_valid_cursor_value, keys, cursor))
+        or not all(map(_is_valid_cursor_value, keys, cursor, strict=False))
     ):
         raise InvalidWrite("invalid page_token; restart the list without it", field="page_token")
     return cursor

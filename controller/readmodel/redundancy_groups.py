@@ -3,8 +3,6 @@
 Nothing is indexed until a group is first looked up, so a fleet without groups pays nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import lru_cache
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A block is self-contained: each interned column has its own dictionary of the va
 therefore never outlive a process, and neither does a value that no stored row uses.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable
@@ -72,7 +70,7 @@ def _build_decoder(value_type: Any) -> Callable[[Any], Any]:
         decode = _build_decoder(member_types[0])
         return lambda members: build(map(decode, members))
     decoders = list(map(_build_decoder, member_types))
-    return lambda members: build(map(call, decoders, members))
+    return lambda members: build(map(call, decoders, members, strict=False))
 
 
 _TYPES = get_type_hints(NodeSummary)

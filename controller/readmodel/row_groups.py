@@ -1,7 +1,5 @@
 """Splits node rows into groups of equal values, so that a caller works once per group instead of once per node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import pairwise
 

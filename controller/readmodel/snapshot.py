@@ -1,7 +1,5 @@
 """A view of the node columns that adds values which depend on the current time or on controller reachability."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from functools import cached_property
 from typing import Any

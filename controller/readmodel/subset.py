@@ -1,7 +1,5 @@
 """Totals for an arbitrary set of nodes. Unlike per-domain totals, these are computed for each request."""
 
-from __future__ import annotations
-
 import asyncio
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Summarizes nodes, sharing one drift comparison between equivalent nodes."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

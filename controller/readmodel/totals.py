@@ -5,8 +5,6 @@ values, such as versions and policies, use one counter per domain. Merging a tho
 slow, so each group of domains that has been queried also maintains its own counters.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Mapping, Sequence
 from itertools import accumulate

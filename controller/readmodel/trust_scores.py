@@ -1,7 +1,5 @@
 """Vectorized trust scoring. The rules are in `controller/fleet/trust_score.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Declares and lists child controllers, and checks whether the IDs of a new child are available."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from dataclasses import replace
 

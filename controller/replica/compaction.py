@@ -6,8 +6,6 @@ above a size limit, so that a permanently failed replica cannot fill the store. 
 they can be served from the archive.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -12,8 +12,6 @@ The estimate is wrong when clients finish, or send at their own pace. The wait i
 duration of the last commit, which is the cost that waiting can save, and which grows with the host's load.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Opens the configured event log store and its archive."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

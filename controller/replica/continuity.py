@@ -23,8 +23,6 @@ the incarnation in the log.
 This design is specific to Souverix.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """The on-disk format of `controller.data_dir`, which every command checks before writing to the directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from controller.config.sections import ConfigError

@@ -4,8 +4,6 @@ A domain that awaits its controller has no enrolled nodes and no secrets, becaus
 other domain must be in the same condition. Otherwise, its nodes and keys would belong to two controllers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from controller.fleet.enrollment.enrollments import COLLECTION as ENROLLMENTS

@@ -1,7 +1,5 @@
 """The registry of this controller's replicas and their addresses, stored in the shared etcd."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

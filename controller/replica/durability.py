@@ -3,8 +3,6 @@
 This state is kept only in memory, because every sync session rebuilds it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 

@@ -1,10 +1,7 @@
 """A small metadata record, such as an export cursor, that is stored outside the log and survives failover."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
-from typing import TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
@@ -14,10 +11,8 @@ from controller.replica.journal import Journal
 
 _log = logging.getLogger(__name__)
 
-M = TypeVar("M", bound=Message)
 
-
-def parse_record(kind: type[M], name: str, record: bytes) -> M:
+def parse_record[M: Message](kind: type[M], name: str, record: bytes) -> M:
     """Parses a metadata record, or returns an empty message if another release has stored it in another format.
 
     Records are stored on a best-effort basis, so their readers can start over. Failing would repeat on every attempt.

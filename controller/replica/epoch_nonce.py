@@ -1,7 +1,5 @@
 """Picks the nonce of a leader's writer epochs (see `federation.events.chain`)."""
 
-from __future__ import annotations
-
 import os
 
 from federation.events.chain import EPOCH_NONCE_BYTES

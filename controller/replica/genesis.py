@@ -1,7 +1,5 @@
 """Creates a federation's signed genesis records. Only the operator has the root key."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from controller.pki.signing import Ed25519Signer

@@ -9,8 +9,6 @@ in a batch create the same node, the second fails because of the first request's
 batch commits, because the node would not exist if the append failed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -19,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from controller.errors.exceptions import JournalClosed, JournalError, JournalOverloaded, WriteOutcomeUnknown
 from controller.eventlog.errors import CommitTooLarge, Fenced, HeadMoved, LogError, LogRequestRejected, LogUnavailable
@@ -40,7 +38,6 @@ from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
 
 _log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 #: Maximum number of queued requests. At 2,500 writes per second, this is more than a second of work, beyond which it is
 #: better to fail fast.
@@ -83,7 +80,7 @@ class RebuildRequired(Exception):
         self.affects_own_events = affects_own_events
 
 
-class CommitResult(NamedTuple, Generic[T]):
+class CommitResult[T](NamedTuple):
     """A request's return value, and the offset of its commit (None if the request wrote no events)."""
 
     value: T
@@ -166,7 +163,7 @@ class Journal:
         """The number of requests queued for the next commit."""
         return len(self._queue)
 
-    async def submit(
+    async def submit[T](
         self, decide: Callable[[Proposal], T], traceparent: str = "", *, is_from_client: bool = False
     ) -> CommitResult[T]:
         """Calls `decide` to add events to the next commit, and returns once that commit is durable and applied.

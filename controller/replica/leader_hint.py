@@ -1,7 +1,5 @@
 """Looks up the leader's address, so that a standby can redirect clients."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

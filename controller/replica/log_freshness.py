@@ -6,8 +6,6 @@ that head, it is up to date as of the start of the poll. An idle leader polls ra
 the same.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

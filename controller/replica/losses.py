@@ -1,7 +1,5 @@
 """Lists the data that a restored or rebuilt controller could not recover from its peers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from functools import cache

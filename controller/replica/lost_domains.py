@@ -3,8 +3,6 @@
 Retirements and revocations refer to a domain by its ID. If a peer returned one, it would apply to the new domain.
 """
 
-from __future__ import annotations
-
 from controller.fleet.recovery import PREVIEW_COMMAND, may_lack_own_events
 from controller.replica.replica import Replica
 from federation.errors import InRecoveryMode

@@ -3,8 +3,6 @@
 These functions run inside a journal request and never submit requests themselves.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

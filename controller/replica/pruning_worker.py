@@ -5,8 +5,6 @@ passes the job as JSON on stdin. The worker writes the pruned segments next to t
 deletes.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import os

@@ -1,7 +1,5 @@
 """Provides read-your-writes consistency for forwarded writes, by waiting until their events are applied locally."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping
 

@@ -9,13 +9,10 @@ Writes for several keys are batched into one commit. Each write is re-evaluated 
 may have changed in the meantime.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from controller.fleet.audit.entries import write_audit
 from controller.replica.journal import Journal
@@ -27,8 +24,6 @@ from controller.telemetry import catalogue
 from federation.state.applied import AppliedCommit, listens_to
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2
-
-K = TypeVar("K")
 
 #: Drafts the events for one key. May run several times. Returns the remaining work for another commit, or None.
 PendingWrite = Callable[[Proposal], "PendingWrite | None"]
@@ -47,7 +42,7 @@ MAX_KEYS_WHILE_PENDING = 256
 MEMBERSHIP_RETRY_S = 0.1
 
 
-class Reconciler(ABC, Generic[K]):
+class Reconciler[K](ABC):
     """Base class for reconcilers. Register instances with `Host.run_on_leader`."""
 
     #: Minimum interval between commits, unless a full batch is pending.
@@ -69,7 +64,7 @@ class Reconciler(ABC, Generic[K]):
     def enqueue_initial(self) -> None:
         """Enqueues the initial keys when this replica becomes the leader."""
 
-    @listens_to()
+    @listens_to()  # noqa: B027 - overriding is optional
     def on_commit(self, applied_commit: AppliedCommit) -> None:
         """Enqueues the keys affected by a commit. Runs synchronously on the commit path, so it must be fast.
 

@@ -4,8 +4,6 @@ Until then, the controller must not automatically end anything, such as a node's
 have extended it.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

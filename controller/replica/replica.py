@@ -7,8 +7,6 @@ Safety does not depend on the lease. The log checks the fencing token on every a
 after a pause cannot write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

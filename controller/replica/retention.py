@@ -13,8 +13,6 @@ Example: a node reports a new value in each of 256 expired segments. Sixteen job
 range. If each job's output fits in one segment, one more job then reduces those 16 values to one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence

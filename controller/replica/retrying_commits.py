@@ -3,15 +3,12 @@
 They are used for reports, deliveries, state transitions, leader tasks and log repair.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 from controller.errors.exceptions import JournalClosed, JournalError, JournalOverloaded, WriteOutcomeUnknown
 from controller.eventlog.archive.archived_log import LogStorage
@@ -25,8 +22,6 @@ from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.repair import reappend
 from souverix.internal.v1 import event_pb2
-
-T = TypeVar("T")
 
 LeaderTask = Callable[[Journal], Awaitable[None]]
 
@@ -55,7 +50,7 @@ MAX_SUBMISSION_RECORDS = 500
 REAPPEND_BATCH_COMMITS = 256
 
 
-async def commit(journal: Journal, decide: Callable[[Proposal], T]) -> T:
+async def commit[T](journal: Journal, decide: Callable[[Proposal], T]) -> T:
     """Submits `decide` and returns its result once committed, retrying while the log is unavailable.
 
     `decide` may run several times, and its exceptions propagate. If leadership is lost, this function blocks until it
@@ -70,7 +65,7 @@ async def commit(journal: Journal, decide: Callable[[Proposal], T]) -> T:
                 journal.delayed_since_s = min(journal.delayed_since_s or start_s, start_s)
                 _log.warning("commit delayed: event log unavailable", extra={"error": str(error)})
                 await asyncio.sleep(RETRY_S)
-            except (JournalClosed, WriteOutcomeUnknown):
+            except JournalClosed, WriteOutcomeUnknown:
                 await asyncio.Event().wait()
     finally:
         if journal.delayed_since_s == start_s:
@@ -97,9 +92,7 @@ async def run_with_retries(task: LeaderTask, journal: Journal, key_activated: as
     """
     while True:
         try:
-            # `gather` runs each attempt as a new task. A failed task group leaves its parent task marked as cancelled,
-            # and in Python 3.11.2, every later `asyncio.timeout` in that task then raises `CancelledError`.
-            await asyncio.gather(task(journal))
+            await task(journal)
             return
         except* LogUnavailable as errors:
             _log.warning("leader task paused: event log unavailable", extra={"error": str(errors.exceptions[0])})
@@ -152,7 +145,7 @@ async def record_restore(state: FederationState, journal: Journal) -> bool:
     return True
 
 
-def split_submissions(
+def split_submissions[T](
     items: Iterable[T], size_of: Callable[[T], int], max_bytes: int = MAX_SUBMISSION_BYTES
 ) -> Iterator[list[T]]:
     """Splits `items` into batches that each fit in one submission. `size_of` returns an item's size in bytes."""

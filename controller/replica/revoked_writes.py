@@ -6,8 +6,6 @@ because only an operator can judge them. A revocation that an operator repeats d
 Writes that this controller forwarded to their master-of-record are listed whatever their outcome.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import shlex

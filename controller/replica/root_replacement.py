@@ -3,8 +3,6 @@
 The leader does this before it serves any peer or write (see `federation.writes.root_replacement`).
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import AsyncExitStack
 from functools import partial

@@ -3,8 +3,6 @@
 A running replica caches its position in a file, so that `souverix-controller check` does not have to open the log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
@@ -60,7 +58,7 @@ def position_problems(config: ControllerConfig) -> Iterator[str]:
     """Yields an error message if the configured parent differs from the parent cached in the data directory."""
     try:
         position = TreePosition(**select_known_fields(TreePosition, json.loads(_position_path(config).read_bytes())))
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return
     if position.domain != config.controller.domain:
         return

@@ -6,8 +6,6 @@ revocation, but its siblings report the encrypted copy (`federation.writes.membe
 Nothing is reinstated automatically, because the thief could write both decisions and copies.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ The calling service defines the content of a write. `federation/rules/authority.
 it.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -28,7 +26,7 @@ from controller.replica.read_your_writes import WriteArrivalWaiter
 from controller.scheduling.sliced_scan import iter_in_slices
 from federation.errors import DomainOutOfScope, InvalidField, InvalidWrite, RequestIdReused
 from federation.events.codec import Write, stream_from_message
-from federation.events.identifiers import Aspect, B, Key, StreamId
+from federation.events.identifiers import Aspect, Key, StreamId
 from federation.events.merge import compute_conflict_id
 from federation.events.names import format_event_name
 from federation.rules.authority import WriteDecision, WriteRoute
@@ -101,7 +99,7 @@ class WriteContext(NamedTuple):
     #: Checks the events since a savepoint for version skew. Like `check_rules`, it lets items fail individually.
     check_skew: Callable[[Savepoint], object] = lambda _: None
 
-    def write(self, domain: str, subject: str, aspect: Aspect[B], body: B) -> Write[B]:
+    def write[B](self, domain: str, subject: str, aspect: Aspect[B], body: B) -> Write[B]:
         """Drafts an event, attributed to this request, that sets `aspect` of `subject` in `domain` to `body`.
 
         Raises `ManualChangeProtected` if the client is `apply` and the event would overwrite a manual change.

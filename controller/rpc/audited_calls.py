@@ -1,7 +1,5 @@
 """Audits RPCs that write no events themselves: reads of sensitive data, and changes outside the event log."""
 
-from __future__ import annotations
-
 import logging
 import time
 from typing import Any

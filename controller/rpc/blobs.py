@@ -1,7 +1,5 @@
 """Serves blob downloads. Blobs are values that are too large for an event, such as package lists."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from contextlib import aclosing

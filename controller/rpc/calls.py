@@ -1,7 +1,5 @@
 """The gRPC interceptor: authentication, authorization, error mapping, and auditing of rejected requests."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import time
@@ -301,7 +299,7 @@ class RejectionAudit:
         domain = hidden_domain or metadata.get("domain") or own_domain
         try:
             await self.replica.journal().submit(lambda proposal: write_audit(proposal, record, domain=domain))
-        except (JournalError, LogError, FederationError):
+        except JournalError, LogError, FederationError:
             self._suppressed_count += record.suppressed_count + 1
 
 

@@ -3,8 +3,6 @@
 Both use gRPC metadata, because they apply to every method and many responses have no field for staleness.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """The data that other features contribute to the graph's outline, through `Host.provide`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Creates gRPC servers, binds their ports and registers their services."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

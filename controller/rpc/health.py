@@ -5,8 +5,6 @@ server as a whole (""), so that load balancers and clients fail over to another 
 stays SERVING, because a restarted process could not read the log and would serve nothing at all.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """HTTP health checks for load balancers and supervisors, which often support neither gRPC nor client certificates."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 from contextlib import closing, suppress

@@ -12,8 +12,6 @@ If retention has removed a required event, the query fails instead of returning 
 to Souverix.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections import OrderedDict
@@ -47,7 +45,7 @@ from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE, LOG_ROL
 from federation.events.causality import has_seen
 from federation.events.chain import is_pruned
 from federation.events.codec import Write, stream_from_message
-from federation.events.identifiers import B, Dot, Key, StreamId
+from federation.events.identifiers import Dot, Key, StreamId
 from federation.events.merge import Siblings, conflicting_writes, pick_winner
 from federation.rules.authority import AuthorityTable
 from federation.state.conflicts import ConflictLedger
@@ -222,7 +220,7 @@ class HistoryWalk:
         self._heap: list[tuple[int, EventRef]] = []
         self._push(start_refs)
 
-    async def events(self) -> AsyncGenerator[HistoricalEvent, None]:
+    async def events(self) -> AsyncGenerator[HistoricalEvent]:
         """Yields events, newest first. Raises `ReadLimitExceeded` or `LogError`."""
         while self._heap:
             event = await self._reader.read_event(self._heap[0][1])
@@ -259,11 +257,11 @@ class HistoricalView:
         self.conflicts = conflicts
         self._siblings = siblings
 
-    def siblings(self, key: Key[B]) -> Siblings[B]:
+    def siblings[B](self, key: Key[B]) -> Siblings[B]:
         """Returns a key's concurrent values at the view's time, like `State.siblings`."""
         return self._siblings.get(key, ())
 
-    def winner(self, key: Key[B]) -> Write[B] | None:
+    def winner[B](self, key: Key[B]) -> Write[B] | None:
         """Returns a key's winning value at the view's time, using the current ranking rules."""
         siblings = self.siblings(key)
         return pick_winner(key, siblings, self.state.rank) if siblings else None

@@ -4,15 +4,13 @@ The host provides the core of every controller: the replica, authentication, lis
 blob and payload stores. Each package in `controller/features/` extends it through its `install(host)` function.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from functools import partial
 from pathlib import Path
 from types import ModuleType
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from controller.auth.bound_keys import check_tpm_client
 from controller.auth.client_identity import CertificateAuthenticator
@@ -50,7 +48,6 @@ from souverix.payloads.limited_link import TrafficMeter, apply_link_limits, skip
 
 _log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 #: Installs a feature without starting it. Raises `ConfigError` if the feature's configuration is invalid.
 Feature = Callable[["Host"], None]
@@ -184,7 +181,7 @@ class Host:
         """Makes a component available to other features through `get`."""
         self._components[type(component)] = component
 
-    def get(self, kind: type[T]) -> T:
+    def get[T](self, kind: type[T]) -> T:
         """Returns the installed component of type `kind`. Raises `LookupError` if there is none yet."""
         if kind not in self._components:
             raise LookupError(

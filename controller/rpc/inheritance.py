@@ -4,8 +4,6 @@ A subtree *inherits* an ancestor's policy if the policy has no tags, or if its t
 policies stay hidden, because they configure only the nodes of other domains.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import numpy as np

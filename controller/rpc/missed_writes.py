@@ -5,8 +5,6 @@ Missed writes can therefore be found after any length of time. Looking at every 
 so after a short disconnection the end of the log is read to narrow down the search.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 
@@ -99,7 +97,7 @@ async def _read_written_subjects(replica: Replica, offset: int) -> set[str] | No
                 offset = commit.offset + 1
                 for batch in commit.batches:
                     subjects.update(event_pb2.Event.FromString(raw).subject for raw in batch.events)
-        except (LogError, DecodeError):  # The log can contain invalid events from peers.
+        except LogError, DecodeError:  # The log can contain invalid events from peers.
             return None
         await asyncio.sleep(0)
     return None

@@ -4,8 +4,6 @@ A page token contains the last item of the previous page and a digest of the que
 therefore rejected instead of returning the wrong page.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib
@@ -13,15 +11,13 @@ import json
 from collections.abc import Callable, Iterable
 from contextlib import aclosing
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
 from controller.auth.methods import create_response
 from controller.scheduling.sliced_scan import iter_in_slices
 from federation.errors import InvalidField
-
-T = TypeVar("T")
 
 DEFAULT_PAGE_SIZE = 100
 
@@ -161,7 +157,7 @@ def encode_token(query: str, position: object) -> str:
     return base64.urlsafe_b64encode(data).decode().rstrip("=")
 
 
-def decode_token(token: str, field: str, kind: type[T]) -> tuple[str, T]:
+def decode_token[T](token: str, field: str, kind: type[T]) -> tuple[str, T]:
     """Decodes a token into its query digest and position. Raises `InvalidWrite` if the token is invalid."""
     if len(token) <= MAX_TOKEN_BYTES:
         try:

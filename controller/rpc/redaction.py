@@ -4,8 +4,6 @@ Watches feed external systems that keep data indefinitely, where a ciphertext co
 resource's get and list responses keep their ciphertexts, because clients edit the resource and write it back.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
 from typing import Any
@@ -19,8 +17,8 @@ _ENCODED_PREFIX = PREFIX.encode()
 
 
 async def redact_watch(
-    handler: Callable[[Any, Caller], AsyncGenerator[Message, None]], request: Any, caller: Caller
-) -> AsyncGenerator[Message, None]:
+    handler: Callable[[Any, Caller], AsyncGenerator[Message]], request: Any, caller: Caller
+) -> AsyncGenerator[Message]:
     """Wraps a watch handler, replacing every ciphertext in its responses with a placeholder."""
     async with aclosing(handler(request, caller)) as responses:
         async for response in responses:

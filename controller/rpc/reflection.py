@@ -3,8 +3,6 @@
 Generated modules contain no comments, so the build stores a descriptor set with source info next to them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache

@@ -1,7 +1,5 @@
 """Generic validation and normalisation of request fields, based on their types and names."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cache
 from typing import Any, Final, NamedTuple

@@ -5,10 +5,8 @@ A subclass sets `kind` and overrides hooks for kind-specific behaviour. Its mess
 for how to add a resource kind.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, ClassVar
 
 from google.protobuf.message import Message
 
@@ -36,10 +34,8 @@ from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from souverix.internal.v1 import records_pb2
 
-M = TypeVar("M", bound=Message)
 
-
-class ResourceMethods(ServicePart, Generic[M]):
+class ResourceMethods[M: Message](ServicePart):
     """The standard API methods for one resource kind."""
 
     kind: ClassVar[ResourceKind[Any]]
@@ -166,7 +162,7 @@ class ResourceMethods(ServicePart, Generic[M]):
         view = _ResourceView(self, self._replica, request, caller)
         return paginate(request, view.items(), view.show)
 
-    async def watch(self, request: Any, caller: Caller) -> AsyncGenerator[Any, None]:
+    async def watch(self, request: Any, caller: Caller) -> AsyncGenerator[Any]:
         """Yields all resources, then every change."""
         response_type = type(create_response(request))
         async for event in self.create_watch(request, caller).events(request.resume_token):
@@ -261,7 +257,7 @@ class ResourceMethods(ServicePart, Generic[M]):
         return next((field.name for field in fields if field.message_type and field.message_type.full_name == kind), "")
 
 
-class _ResourceView(Generic[M]):
+class _ResourceView[M: Message]:
     """The resources selected by a list or watch request. The constructor raises `InvalidWrite` or `NotFound`."""
 
     def __init__(self, methods: ResourceMethods[M], replica: Replica, request: Any, caller: Caller) -> None:

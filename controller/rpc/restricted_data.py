@@ -1,7 +1,5 @@
 """Enforces domain data policies (`DomainSpec.restricted_data`) on API callers."""
 
-from __future__ import annotations
-
 from controller.auth.caller import Caller
 from controller.errors.exceptions import DataRestricted
 from controller.replica.replica import Replica

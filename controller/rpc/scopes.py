@@ -1,7 +1,5 @@
 """Resolves a list or watch request's `domain` and `include_subtree` fields. An empty `domain` selects all domains."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Selects nodes by a request's `node_filter` and `as_of_time`. Shared by all projections."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ A handler receives the request and the caller, and returns a response or yields 
 found by name: `GetGraph` is handled by the `get_graph` method of one of the service's parts.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial

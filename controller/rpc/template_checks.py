@@ -1,7 +1,5 @@
 """Rejects writes with templates that cannot be rendered. Templates are only ever compiled in a child process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor

@@ -9,8 +9,6 @@ The hash also distinguishes the histories before and after an undetected disk ro
 log head rather than the token's own position, because even a lagging watch sends the latest state of each item.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
@@ -37,8 +35,8 @@ class TokenAnchors:
         self._cached: tuple[Head, str] | None = None
 
     async def watch(
-        self, handler: Callable[[Any, Caller], AsyncGenerator[Any, None]], request: Any, caller: Caller
-    ) -> AsyncGenerator[Any, None]:
+        self, handler: Callable[[Any, Caller], AsyncGenerator[Any]], request: Any, caller: Caller
+    ) -> AsyncGenerator[Any]:
         """Wraps a watch handler, verifying the log anchor of the incoming resume token and adding one to outgoing
         tokens.
 
@@ -89,7 +87,7 @@ class TokenAnchors:
             return None
         try:
             return self._anchor(next_offset, await replica.log.hash_before(next_offset))
-        except (HashUnknown, IndexError):
+        except HashUnknown, IndexError:
             return None
 
     def _anchor(self, next_offset: int, log_hash: bytes) -> str:

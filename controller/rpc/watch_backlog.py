@@ -4,8 +4,6 @@ A watch sends an item's latest state, so an item is queued only once, however of
 bounded by the number of items, and a slow client skips intermediate states instead of being disconnected.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple

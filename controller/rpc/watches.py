@@ -11,15 +11,13 @@ OUT_OF_RANGE, and the client must restart the watch without a token. `token_anch
 restore. Tokens also expire on the rare events that change items without a write (`_summarize_invalidations`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Container, Iterable
 from dataclasses import dataclass, replace
 from itertools import islice
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import grpc
 from google.protobuf.message import Message
@@ -39,10 +37,6 @@ from federation.state.state import FederationState
 
 _logger = logging.getLogger(__name__)
 
-R = TypeVar("R")
-T = TypeVar("T")
-Reply = TypeVar("Reply")
-Resource_co = TypeVar("Resource_co", covariant=True)
 
 #: Maximum duration of a watch, after which it ends with a bookmark. Reconnecting spreads clients across the replicas
 #: and authorizes them again.
@@ -63,7 +57,7 @@ ITEMS_PER_SLICE = 32
 
 
 @dataclass(frozen=True, slots=True)
-class WatchEvent(Generic[R]):
+class WatchEvent[R]:
     """A watch notification. A bookmark has no `item`, and a removal has no `resource`."""
 
     token: str
@@ -75,7 +69,7 @@ class WatchEvent(Generic[R]):
     has_more: bool = False
 
 
-def to_watch_response(event: WatchEvent[Any], response: type[Reply]) -> Reply:
+def to_watch_response[Reply](event: WatchEvent[Any], response: type[Reply]) -> Reply:
     """Converts a watch event to a response with `resume_token` and one of `bookmark`, `deleted` or `changed`."""
     response_class: Any = response
     reply: Any = response_class(resume_token=event.token)
@@ -90,7 +84,7 @@ def to_watch_response(event: WatchEvent[Any], response: type[Reply]) -> Reply:
     return reply
 
 
-class WatchView(Protocol[Resource_co]):
+class WatchView[Resource_co](Protocol):
     """Defines the contents of a watch. Items are identified by strings."""
 
     def items(self) -> Iterable[str]:
@@ -115,7 +109,7 @@ class SharedInputs(NamedTuple):
     find_dependents: Callable[[list[Key]], Iterable[str]]
 
 
-class Watch(Generic[R]):
+class Watch[R]:
     """A watch on a replica's state.
 
     Args:
@@ -162,9 +156,7 @@ class Watch(Generic[R]):
         self._resumed = False
         self._examined_count = 0
 
-    async def events(
-        self, resume_token: str, max_age_s: float = MAX_WATCH_AGE_S
-    ) -> AsyncGenerator[WatchEvent[R], None]:
+    async def events(self, resume_token: str, max_age_s: float = MAX_WATCH_AGE_S) -> AsyncGenerator[WatchEvent[R]]:
         """Yields the initial state or the missed changes, and then follows the log for `max_age_s`.
 
         Raises `InvalidWrite` or `ServiceError`.
@@ -187,7 +179,7 @@ class Watch(Generic[R]):
         items = self._view.items()
         return await sort_in_slices(items) if self._sort_items else list(items)
 
-    async def _build_missed_events(self, token: str) -> AsyncGenerator[WatchEvent[R], None]:
+    async def _build_missed_events(self, token: str) -> AsyncGenerator[WatchEvent[R]]:
         missed = await MissedWrites.find(self._replica, self._tokens.decode(token))
         collections, find_dependents = self._shared_inputs
         dependents = await collect_in_slices(find_dependents(await missed.find_keys(collections)))
@@ -202,7 +194,7 @@ class Watch(Generic[R]):
         async for event in self._build_events(batch, token):
             yield event
 
-    async def _follow(self, max_age_s: float) -> AsyncGenerator[WatchEvent[R], None]:
+    async def _follow(self, max_age_s: float) -> AsyncGenerator[WatchEvent[R]]:
         now = asyncio.get_running_loop().time
         deadline_s = now() + max_age_s
         next_bookmark_s = now() + BOOKMARK_INTERVAL_S
@@ -274,7 +266,7 @@ class Watch(Generic[R]):
             self._hidden_items.add(item)
         return WatchEvent(token, item) if was_sent else None
 
-    async def _build_events(self, items: Iterable[str], token: str) -> AsyncGenerator[WatchEvent[R], None]:
+    async def _build_events(self, items: Iterable[str], token: str) -> AsyncGenerator[WatchEvent[R]]:
         """Yields the items' events, pausing regularly. A watch that matches nothing would otherwise never suspend."""
         remaining = iter(items)
         while batch := list(islice(remaining, ITEMS_PER_SLICE)):
@@ -338,7 +330,7 @@ class ResumeTokens:
         return resume_position(token, self._query, int, range(self._state.next_offset + 1))
 
 
-def resume_position(token: str, query: str, kind: type[T], known_positions: Container[T] | None = None) -> T:
+def resume_position[T](token: str, query: str, kind: type[T], known_positions: Container[T] | None = None) -> T:
     """Decodes the position in a resume token. Raises `InvalidWrite` or `ServiceError`.
 
     `query` is the watch's query digest. `known_positions`, if given, contains the valid resume positions.

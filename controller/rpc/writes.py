@@ -1,7 +1,5 @@
 """The write path shared by all services, from a validated request to its response."""
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 from collections.abc import Callable

@@ -1,19 +1,14 @@
 """A queue of keys, ordered by deadline."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
-from typing import Generic, TypeVar
-
-K = TypeVar("K")
 
 #: The heap is compacted when stale entries outnumber live entries by this much. Waiting for them to come due is not
 #: enough, because a key may be rescheduled often and have a deadline a year away.
 MAX_STALE_ENTRIES = 1024
 
 
-class DeadlineQueue(Generic[K]):
+class DeadlineQueue[K]:
     """A priority queue with at most one deadline per key. The caller chooses the time unit."""
 
     def __init__(self) -> None:

@@ -1,7 +1,5 @@
 """Wakes tasks in batches, so that their writes share one commit and its cost."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

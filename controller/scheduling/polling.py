@@ -4,8 +4,6 @@ A task waits for a notification or a deadline wherever the cause of a change is 
 nothing announces, such as a replaced file, a step of the wall clock, or an etcd watch that has silently stopped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,16 +1,10 @@
 """Visits many items as fast as possible without blocking the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, Callable, Hashable, Iterable, Iterator
 from itertools import groupby, islice
-from typing import Generic, TypeVar
-
-T = TypeVar("T", bound=Hashable)
-Item = TypeVar("Item")
 
 #: Items per event loop iteration. At 2 ms per item, the cost of verifying a certificate chain, a slice takes 0.13 s.
 SLICE_SIZE = 64
@@ -19,7 +13,7 @@ SLICE_SIZE = 64
 NAMES_PER_SLICE = 4096
 
 
-async def iter_in_slices(items: Iterable[Item], slice_size: int | None = None) -> AsyncGenerator[Item, None]:
+async def iter_in_slices[Item](items: Iterable[Item], slice_size: int | None = None) -> AsyncGenerator[Item]:
     """Yields `items`, and lets other tasks run after each slice. The state can change between slices."""
     for count, item in enumerate(items, 1):
         yield item
@@ -44,7 +38,7 @@ async def sort_in_slices(names: Iterable[str], after: str = "") -> Iterator[str]
     return (name for name, _ in groupby(heapq.merge(*sorted_slices)))
 
 
-class SlicedScan(Generic[T]):
+class SlicedScan[T: Hashable]:
     """Calls `visit` for queued items, one slice per iteration of the event loop.
 
     Unlike `TimeSlicer`, it does not slow down under load: use it for urgent work, such as enforcing a revocation.

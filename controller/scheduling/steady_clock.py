@@ -3,8 +3,6 @@
 Expiry is irreversible, so a wall clock that is briefly wrong must not cause anything to expire.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from datetime import UTC, datetime

@@ -1,19 +1,14 @@
 """Runs the controller's essential tasks, and cancels tasks reliably."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine
 from pathlib import Path
-from typing import Any, BinaryIO, Literal, NoReturn, TypeVar
+from typing import Any, BinaryIO, Literal, NoReturn
 
 from souverix.tasks import coroutine_name
 
-_File = TypeVar("_File", bound=BinaryIO | None)
-
-#: Interval at which cancellation is repeated. A cancellation can be lost if the awaited operation completes at the same
-#: moment (`asyncio.wait_for` before Python 3.12).
+#: Interval at which cancellation is repeated. A task can absorb one cancellation, for example while it cleans up.
 CANCEL_AGAIN_S = 0.2
 
 
@@ -77,7 +72,7 @@ async def open_in_thread(path: Path, mode: Literal["rb", "wb"]) -> BinaryIO:
     return await acquire_in_thread(lambda: path.open(mode))
 
 
-async def acquire_in_thread(open_file: Callable[[], _File]) -> _File:
+async def acquire_in_thread[File: BinaryIO | None](open_file: Callable[[], File]) -> File:
     """Calls `open_file` in a thread. If the caller is cancelled, closes the file, which releases any lock on it."""
     open_future = asyncio.get_running_loop().run_in_executor(None, open_file)
     try:

@@ -1,7 +1,5 @@
 """Limits how often background work wakes up under a stream of commits, so that they share the fixed cost of a pass."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

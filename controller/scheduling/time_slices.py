@@ -7,8 +7,6 @@ cheap requests in sequence.
 Work that has a backlog would never catch up with such a small share, and uses `BacklogSlicer` instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

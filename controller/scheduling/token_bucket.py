@@ -1,7 +1,5 @@
 """A token bucket rate limiter. The caller supplies the current time."""
 
-from __future__ import annotations
-
 
 class TokenBucket:
     """Allows a burst, then a steady rate."""

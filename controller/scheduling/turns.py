@@ -1,14 +1,9 @@
 """Spreads the work of many tasks that become ready at once over several iterations of the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Iterator
 from itertools import islice
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 class Turns:
@@ -29,7 +24,7 @@ class Turns:
         self._waiters.append(waiter := loop.create_future())
         await waiter
 
-    async def iter_batches(self, items: Iterator[T], size: int) -> AsyncGenerator[list[T], None]:
+    async def iter_batches[T](self, items: Iterator[T], size: int) -> AsyncGenerator[list[T]]:
         """Yields `items` in batches of up to `size`, and waits for a turn before it reads each batch."""
         while True:
             await self.wait()

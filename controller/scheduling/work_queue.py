@@ -6,8 +6,6 @@ An overloaded queue slows down for all keys alike: due keys are served in FIFO o
 it, and scans get a fixed share of the turns.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -15,13 +13,10 @@ import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import filterfalse
-from typing import Generic, TypeVar
 
 from controller.scheduling.deadline_queue import DeadlineQueue
 from controller.scheduling.time_slices import TimeSlicer
 from souverix.telemetry.port import Instrument
-
-K = TypeVar("K")
 
 #: Maximum time to work without pausing. Short enough not to delay RPCs noticeably.
 SLICE_S = 0.0005
@@ -41,12 +36,12 @@ KEYS_PER_SCAN_TURN = 8
 MAX_PROMOTIONS_PER_TURN = 256
 
 #: A function that enumerates keys that may need work. It can yield None for a skipped key, to let the queue pause.
-KeyScan = Callable[[], Iterable[K | None]]
+type KeyScan[K] = Callable[[], Iterable[K | None]]
 
 _log = logging.getLogger(__name__)
 
 
-class WorkQueue(Generic[K]):
+class WorkQueue[K]:
     """One reconciler's work queue. `errors` is the metric that counts its failures."""
 
     def __init__(self, reconciler: str, error_counter: Instrument) -> None:

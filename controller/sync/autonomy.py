@@ -3,8 +3,6 @@
 The flags apply only during an unplanned disconnection. A controller that is between scheduled syncs is not restricted.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 

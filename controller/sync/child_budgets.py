@@ -4,8 +4,6 @@ Usage is saved to a small local file, so that a restart does not reset the limit
 failover, the new leader resumes from the usage that it recorded when it was last the leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Maintains the link to the parent controller according to the sync strategy. Runs only on the leader."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -434,7 +432,7 @@ async def _send_frames(
         while (frame := await driver.next_frame()) is not None:
             await call.write(sync_pb2.ConnectRequest(frame=frame))
         await call.done_writing()
-    except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+    except grpc.aio.AioRpcError, asyncio.InvalidStateError:
         return  # The reader gets the same error and closes the session.
 
 

@@ -1,7 +1,5 @@
 """Batches the changes that a parent sends to a child, according to the `[downstream]` configuration."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from typing import Final

@@ -3,14 +3,12 @@
 `federation/sync/session.py` decides what to send and when.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from google.protobuf.message import DecodeError
 
@@ -50,7 +48,6 @@ from souverix.v1.replica_pb2 import ReplicaAddresses
 
 _log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 #: Page size for log reads. It spans four frames, so that reading overlaps with sending.
 READ_BYTES = 1024 * 1024
@@ -518,7 +515,7 @@ class SessionDriver:
                 return
         self._execute(self.session.on_ingested(streams, effect.size, monotonic_ms()))
 
-    async def _commit(self, draft: Callable[[Proposal], T], traceparent: str = "") -> CommitResult[T]:
+    async def _commit[T](self, draft: Callable[[Proposal], T], traceparent: str = "") -> CommitResult[T]:
         """Submits a draft to the journal, retrying while the log is unavailable. Other journal errors propagate.
 
         The session stays open during the outage, so that it can still carry local events and forwarded requests.

@@ -4,8 +4,6 @@ A digest is a short hash that changes whenever the feeds change. Peers announce 
 when there are no feeds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Collection, Mapping

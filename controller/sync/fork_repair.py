@@ -4,8 +4,6 @@
 performs its I/O: it reads the log, exchanges frames with the peer, and commits the resulting truncations.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Generator

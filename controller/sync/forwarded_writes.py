@@ -3,8 +3,6 @@
 This module never falls back to executing another controller's write locally.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

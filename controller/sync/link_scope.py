@@ -1,7 +1,5 @@
 """Determines the replication scope for a peer that may have no sync session."""
 
-from __future__ import annotations
-
 from controller.config.sections import ControllerConfig
 from controller.replica.children import get_child_controllers, is_child_controller
 from federation.errors import NotFound, WrongState

@@ -4,8 +4,6 @@ It propagates acknowledgements to children, dispatches frames for forwarded writ
 status of each peer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
@@ -395,7 +393,7 @@ class Links:
         address = ",".join(self.parent_addresses.current)
         return self._build_peer_view(controller, "", PeerRole.PARENT, self.parent, address)
 
-    async def sync_now(self, timeout_s: float) -> AsyncGenerator[PeerView, None]:
+    async def sync_now(self, timeout_s: float) -> AsyncGenerator[PeerView]:
         """Syncs with the parent regardless of the sync mode, yielding progress until in sync or timed out."""
         replica = self._replica
         if replica.config.parent is None:

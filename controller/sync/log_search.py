@@ -1,16 +1,10 @@
 """Performs the log reads for the I/O-free search generators in the `federation` package."""
 
-from __future__ import annotations
-
-from typing import TypeVar
-
 from controller.replica.replica import Replica
 from federation.sync.fork_search import LogQuery
 
-T = TypeVar("T")
 
-
-async def search_log(replica: Replica, search: LogQuery[T]) -> T:
+async def search_log[T](replica: Replica, search: LogQuery[T]) -> T:
     """Runs `search`, supplying each commit that it requests, and returns its result. Raises `LogError`."""
     try:
         offset = next(search)

@@ -3,8 +3,6 @@
 Advertised addresses are persisted in a metadata record, so they are shared by all replicas and survive restarts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
@@ -50,7 +48,7 @@ class ParentAddresses:
         try:
             stored = json.loads(record)
             self._learned = stored["learned"] if stored["configured"] == self._configured else []
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             self._learned = []  # The record is missing or has another format. The parent advertises them again.
 
     def learn(self, advertised_addresses: ReplicaAddresses, route: Route) -> None:

@@ -1,7 +1,5 @@
 """TLS settings for connections to the parent controller."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from controller.fleet.trust import resolve_issuer_chain, trust_on_path

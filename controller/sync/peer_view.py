@@ -1,7 +1,5 @@
 """The sync status of a peer, as shown to operators."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

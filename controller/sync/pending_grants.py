@@ -4,8 +4,6 @@ Grants are stored as local files, because an event in this controller's domain w
 siblings. Losing a file is harmless: the child presents its grant on every connection attempt and in every bundle.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 
@@ -91,7 +89,7 @@ class PendingGrants:
         for path in await asyncio.to_thread(list, self._directory.glob("*")):
             try:
                 grant = self.verify(SignedGrant.FromString(await asyncio.to_thread(path.read_bytes)))
-            except (DecodeError, GrantRejected):
+            except DecodeError, GrantRejected:
                 await asyncio.to_thread(path.unlink)
             else:
                 self._grants[grant.controller] = grant

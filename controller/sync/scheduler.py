@@ -5,8 +5,6 @@ are sent together. When many sessions have work at once, for example after a fai
 loop stays free to renew the leader lease.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Tracks when each periodic link is due to sync, so that a planned disconnection is not reported as an outage."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

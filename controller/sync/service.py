@@ -1,7 +1,5 @@
 """Accepts the sync sessions of child controllers (SyncService)."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

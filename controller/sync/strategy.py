@@ -1,7 +1,5 @@
 """Resolves the effective sync strategy, which determines when a controller connects to its parent."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from controller.fleet.connectivity.schedule import (

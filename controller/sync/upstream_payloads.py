@@ -1,7 +1,5 @@
 """Fetches payloads from the parent with dedicated RPCs, so that large files do not delay the sync session."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

@@ -4,8 +4,6 @@
 only mismatches and the results of bundle imports are stored for the next leader, as metadata records.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from functools import partial
@@ -240,7 +238,7 @@ class StateVerifier:
         peer, now_ms = manifest.exporter, wall_ms()
         try:
             verification = await self.load(peer)
-        except (JournalClosed, LogError):
+        except JournalClosed, LogError:
             return
         if (scope := self._find_scope(peer)) is None:
             return
@@ -260,7 +258,7 @@ class StateVerifier:
 
     # Listings over a link.
 
-    async def diff(self, driver: SessionDriver) -> AsyncGenerator[DiffBuilder, None]:
+    async def diff(self, driver: SessionDriver) -> AsyncGenerator[DiffBuilder]:
         """Compares the mismatched sections with a connected peer's, and yields the progress after each page.
 
         Raises `ServiceError` if another comparison with the peer is running, or if the peer does not respond.

@@ -1,7 +1,5 @@
 """Records a duration metric for every RPC, and a span in the caller's trace."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

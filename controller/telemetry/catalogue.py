@@ -4,8 +4,6 @@ Names follow the OpenTelemetry semantic conventions where applicable. docs/refer
 module. Node IDs are never used as attributes, so cardinality does not grow with the number of nodes.
 """
 
-from __future__ import annotations
-
 from souverix.telemetry.port import Metric
 
 #: A gauge, its value, and its attribute values in declaration order.

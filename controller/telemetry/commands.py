@@ -3,8 +3,6 @@
 All spans belong to the trace recorded in the command's event.
 """
 
-from __future__ import annotations
-
 from functools import cache
 
 from controller.fleet.commands.delivery import TERMINAL_STATES, DeliveryTarget

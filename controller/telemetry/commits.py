@@ -1,7 +1,5 @@
 """Records each commit: duration, size, number of requests, and a span."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager

@@ -1,7 +1,5 @@
 """Starts the export of a replica's spans and metrics."""
 
-from __future__ import annotations
-
 from controller.config.sections import ConfigError, ControllerConfig
 from souverix.telemetry.port import Telemetry, TelemetryUnavailable
 from souverix.telemetry.startup import start

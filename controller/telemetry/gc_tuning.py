@@ -9,8 +9,6 @@ A full collection cannot be interrupted, and takes seconds with 10,000 agents. I
 against leaks. Long-lived objects, such as agent sessions, must leave no reference cycles behind.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

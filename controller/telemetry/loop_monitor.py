@@ -4,8 +4,6 @@ A thread schedules a callback on the loop and times it. Unlike a task, the threa
 while the stall lasts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

@@ -1,7 +1,5 @@
 """Trace spans for sync sessions: one per phase, and one per received event batch."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

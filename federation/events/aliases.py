@@ -15,8 +15,6 @@ inherits the alias like any other dot, whereas a context that predates the alias
 `federation.state.preempted_writes` recovers the writes that the zone made before it saw the claim.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 

@@ -5,8 +5,6 @@ sequence number), with at most one dot per origin. These are dotted version vect
 al., 2014), tracked per key. They typically have two or three entries and are never pruned.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from federation.events.identifiers import Dot, Origin

@@ -17,8 +17,6 @@ with the same epoch at one sequence number have the same events up to it. Raft's
 (KIP-101) work the same way, but are counters, which a rollback would repeat. A batch never spans two epochs.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 from collections.abc import Iterable, Iterator, Sequence

@@ -7,8 +7,6 @@ The design follows Kulkarni et al., "Logical Physical Clocks" (2014), and also l
 advance the clock.
 """
 
-from __future__ import annotations
-
 COUNTER_BITS = 16
 
 #: Maximum lead of the HLC over the wall clock, whether caused by a remote timestamp or by the wall clock stepping back.

@@ -3,12 +3,10 @@
 The bytes of a received event are never modified, because hashes and signatures cover them.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterable, Sequence
 from itertools import count
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import DecodeError
@@ -16,7 +14,7 @@ from google.protobuf.message import DecodeError
 from federation.errors import InvalidWrite
 from federation.events.aspects import DECLARED
 from federation.events.causality import EMPTY_CONTEXT, CausalContext
-from federation.events.identifiers import LANES, Aspect, B, Dot, Lane, Origin, StreamId, as_dot
+from federation.events.identifiers import LANES, Aspect, Dot, Lane, Origin, StreamId, as_dot
 from federation.events.incarnations import is_valid_incarnation
 from federation.events.invalid_values import remove_invalid
 from souverix.internal.v1 import aspect_pb2, event_pb2
@@ -25,7 +23,6 @@ from souverix.v1 import stream_pb2
 
 Term = tuple[int, ...]
 
-_Body = TypeVar("_Body")
 
 #: Number of cached stream IDs. Every batch and acknowledgement carries a stream ID.
 STREAM_ID_CACHE_SIZE: Final = 16_384
@@ -69,7 +66,7 @@ STRATEGY_ASPECTS: Final = frozenset(
 BACKLOG_KINDS: Final = ("message", "config", "policy", "version")
 
 
-class Write(NamedTuple, Generic[B]):
+class Write[B = Any](NamedTuple):
     """A decoded event. It is a tuple for speed, because replaying a backlog creates over 100,000 per second."""
 
     origin: Origin
@@ -118,7 +115,7 @@ class Write(NamedTuple, Generic[B]):
         """Like `body`, but ten times faster because it skips validation. The caller must check any value it uses."""
         return getattr(_parse(self.raw), self.aspect)  # type: ignore[no-any-return]
 
-    def body_as(self, aspect: Aspect[_Body]) -> _Body:
+    def body_as[Body](self, aspect: Aspect[Body]) -> Body:
         """Like `body`, but typed for `aspect`. Raises `TypeError` if the write has a different aspect."""
         if self.aspect != aspect:
             raise TypeError(f"cannot read a {self.aspect} write as {aspect}")

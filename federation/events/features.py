@@ -6,8 +6,6 @@ feature level of each. A feature that this build's schema lacks is *unknown*: a 
 etcd annotates its schema in the same way, to compute the oldest version that can read its write-ahead log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import cache
 from typing import Any, Final, NamedTuple

@@ -3,16 +3,12 @@
 They are named tuples rather than dataclasses because they are dictionary keys on the hot path, and tuples hash in C.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic, NamedTuple, Protocol
-
-from typing_extensions import TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from federation.errors import NotFound
 from souverix.internal.v1 import aspect_pb2, event_pb2
@@ -55,13 +51,10 @@ class Dot(NamedTuple):
     sequence: int
 
 
-#: The body message type of an aspect's events. Omit the type parameter to accept any aspect.
-B = TypeVar("B", default=Any)
-
-
-class Aspect(str, Generic[B]):
+class Aspect[B = Any](str):
     """An event type. The constants in `federation.events.aspects` are generated from `Event.body`.
 
+    `B` is the body message type of the aspect's events. Omit it to accept any aspect.
     An aspect compares equal to its name, which is how snapshots and the API refer to it.
     """
 
@@ -108,7 +101,7 @@ class Aspect(str, Generic[B]):
         return Key(domain, subject, self).require(reader)
 
 
-class Key(NamedTuple, Generic[B]):
+class Key[B = Any](NamedTuple):
     """The unit that a write replaces: one aspect of one subject. A stream writes only keys in its own domain."""
 
     domain: str

@@ -17,8 +17,6 @@ An incarnation is the same string in memory, on the wire and in names, and is or
 never convert it, and neither SQLite nor JavaScript can round it. The empty string means "none", and sorts first.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 

@@ -5,8 +5,6 @@ nested too deeply. A single such value would break every list response that incl
 write these values, and events are immutable, so the values are removed each time an event body is read.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import re

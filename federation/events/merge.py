@@ -23,8 +23,6 @@ Replicated Data Types", 2011) built on dotted version vectors (`federation.event
 specific to Souverix.
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 from collections.abc import Callable, Iterator
@@ -34,10 +32,10 @@ from federation.events.aliases import supersedes
 from federation.events.aspects import EXISTENCE
 from federation.events.causality import CausalContext, join
 from federation.events.codec import Term, Write
-from federation.events.identifiers import B, Dot, Key, as_dot
+from federation.events.identifiers import Dot, Key, as_dot
 from souverix.v1 import conflict_pb2
 
-Siblings = tuple[Write[B], ...]
+type Siblings[B = Any] = tuple[Write[B], ...]
 
 
 class Weight(enum.IntEnum):
@@ -136,7 +134,7 @@ def context_after(siblings: Siblings) -> CausalContext:
     return join((sibling.context, sibling.dot) for sibling in siblings)
 
 
-def pick_winner(key: Key[B], siblings: Siblings[B], rank: Rank) -> Write[B]:
+def pick_winner[B](key: Key[B], siblings: Siblings[B], rank: Rank) -> Write[B]:
     """Returns the write with the highest precedence. Ties go to the highest origin and sequence number."""
     if len(siblings) == 1:
         return siblings[0]

@@ -1,7 +1,5 @@
 """Event names, by which the API refers to an event. A name is the same on every controller."""
 
-from __future__ import annotations
-
 import re
 
 from federation.errors import InvalidField

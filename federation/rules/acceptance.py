@@ -8,8 +8,6 @@ rechecked whenever control records change.
 The checks use stream positions and never arrival times, so the result does not depend on the order of delivery.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from federation.events.aspects import (

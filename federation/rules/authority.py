@@ -23,8 +23,6 @@ Terms serve the same purpose as in Raft (Ongaro and Ousterhout, 2014), but are a
 Term paths and promotion are specific to Souverix.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass

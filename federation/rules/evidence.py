@@ -1,7 +1,5 @@
 """Tracks the rejected batches that are kept in the log as evidence, and limits their number."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from federation.events.codec import stream_from_message

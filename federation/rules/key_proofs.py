@@ -12,8 +12,6 @@ The search never continues past a known key, so replaying the endorsement of a r
 A proof authenticates only a bundle. Keys become valid for events through the log alone (`federation.rules.keys`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

@@ -7,8 +7,6 @@ revocation, later incarnations need a newly granted key.
 Validity depends only on stream positions, never on time or on the order in which records arrive.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Iterator, Sequence
 from copy import copy

@@ -4,16 +4,13 @@ Neighbouring sequence numbers, offsets and times differ only in their low bytes.
 significance before compressing them, like the shuffle filter of HDF5. It uses the host's byte order.
 """
 
-from __future__ import annotations
-
 import zlib
 from array import array
 from collections.abc import Sequence
-from typing import TypeAlias
 
 from federation.errors import CorruptStore
 
-Columns: TypeAlias = "Sequence[array[int]]"
+type Columns = "Sequence[array[int]]"
 
 _VALUE_BYTES = 8
 

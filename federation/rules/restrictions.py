@@ -7,8 +7,6 @@ The records apply retroactively. If a replay applies events and later finds a re
 must be rebuilt. The next replay preloads the records, so that the result does not depend on arrival order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple

@@ -10,8 +10,6 @@ the later genesis records that exist, so that they stay valid although the repla
 Invariant: the chain only grows, and a root key never has more than one successor.
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 from collections.abc import Sequence

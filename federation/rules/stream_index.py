@@ -8,8 +8,6 @@ always contains the newest batch. Earlier pages are *closed*: they are immutable
 memory once a checkpoint contains them. Only their *bounds* remain, which direct each search to a single page.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping

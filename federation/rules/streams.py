@@ -1,7 +1,5 @@
 """Tracks how much of each event stream has been received and applied."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field

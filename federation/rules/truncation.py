@@ -8,8 +8,6 @@ Truncation is logical: the dropped events stay in their commits, and replay filt
 `federation.sync.fork_search` for the repair algorithm and an example.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable, Iterator

@@ -6,8 +6,6 @@ advance (`preloaded`). The result is final once the preloaded invalidations matc
 docs/design/sync-protocol.md).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 

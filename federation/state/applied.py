@@ -1,19 +1,17 @@
 """Describes the changes made by one commit, for read models and other subscribers."""
 
-from __future__ import annotations
-
 import enum
 from collections import defaultdict, deque
 from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
-from typing import Any, NamedTuple, TypeVar, overload
+from typing import Any, NamedTuple, overload
 
 from federation.errors import CorruptStore
 from federation.events.aspects import DECLARED
 from federation.events.codec import EventDecoder, Write
-from federation.events.identifiers import Aspect, B, Key, StreamId
+from federation.events.identifiers import Aspect, Key, StreamId
 from souverix.v1 import audit_pb2
 
 #: Aspects for which the history of values is tracked in addition to the latest value.
@@ -73,10 +71,7 @@ class Topic(enum.StrEnum):
     NON_NODE_KEYS = "non-node keys"
 
 
-_Listener = TypeVar("_Listener", bound=Callable[..., Any])
-
-
-def listens_to(*topics: str) -> Callable[[_Listener], _Listener]:
+def listens_to[Listener: Callable[..., Any]](*topics: str) -> Callable[[Listener], Listener]:
     """Declares that a commit listener is only called for commits that have one of `topics`.
 
     A listener without a declaration is called for every commit. Leave it out if the listener reads anything that no
@@ -86,7 +81,7 @@ def listens_to(*topics: str) -> Callable[[_Listener], _Listener]:
         topics: Aspects, members of `Topic`, and the prefixes of collections other than nodes, such as "artifacts/".
     """
 
-    def declare(listener: _Listener) -> _Listener:
+    def declare(listener: Listener) -> Listener:
         vars(listener)["topics"] = frozenset(topics)
         return listener
 
@@ -133,7 +128,7 @@ class AppliedCommit:
         self.authority_domains.add(domain)
 
     @overload
-    def select_keys(self, aspect: Aspect[B], /) -> list[Key[B]]: ...
+    def select_keys[B](self, aspect: Aspect[B], /) -> list[Key[B]]: ...
 
     @overload
     def select_keys(self, *aspects: Aspect) -> list[Key]: ...

@@ -8,8 +8,6 @@ Each audited event carries the timestamp of its entry (`Event.audit_hlc`). A seq
 entry: a controller reuses sequence numbers after a disk rollback, and renumbers events when it repairs its log.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import defaultdict
 from collections.abc import Iterable, Iterator

@@ -18,8 +18,6 @@ Holds are stored in commits, not in events. They survive failovers and restores,
 specific to Souverix.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Applies received batches in stream order, and tracks the streams that are blocked on missing control records."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import islice

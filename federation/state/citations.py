@@ -16,8 +16,6 @@ Nothing waits either once another writer in the domain has been revoked. Honest 
 and must not stay blocked. Wherever events do not wait, `federation.events.aliases` protects the cited writer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 

@@ -13,8 +13,6 @@ Unlike a count, the balance cannot mistake a delivery to another node for that o
 concurrent records of which only one is final, a command stays unfinished.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Set
 from hashlib import blake2b
 from typing import Final

@@ -23,14 +23,12 @@ Only `open` rows and balances that reach zero are deleted. A changed row stays i
 or permanently without a store.
 """
 
-from __future__ import annotations
-
 import heapq
 import re
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import groupby
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from federation.events.aspects import COMMAND, COMMAND_CANCEL
 from federation.events.identifiers import Aspect, Origin
@@ -61,7 +59,6 @@ WRITE_OVERHEAD_BYTES: Final = 1024
 _MAX_TIMESTAMP: Final = 2**64 - 1
 _HOUR_MS: Final = 3_600_000
 
-_T = TypeVar("_T")
 _Values = dict[Aspect, Siblings]
 
 #: See `format_row_key`.
@@ -392,7 +389,7 @@ def format_row_key(group: str, name: str = "") -> RowKey:
     return f"{len(group)} {group} {name}"
 
 
-def _add_bounded(cache: dict[str, _T], group: str, value: _T) -> None:
+def _add_bounded[T](cache: dict[str, T], group: str, value: T) -> None:
     """Caches a fact about a group, and evicts the oldest entry beyond `MAX_CACHED_GROUPS`."""
     cache[group] = value
     if len(cache) > MAX_CACHED_GROUPS:

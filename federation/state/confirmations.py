@@ -5,8 +5,6 @@ those writes by publishing the highest sequence number that it received from the
 stream confirms any number of writes. Confirmation does not change a write's precedence.
 """
 
-from __future__ import annotations
-
 from federation.events.codec import Write
 from federation.events.identifiers import LANES, Key, Lane, Origin, StreamId
 from federation.rules.streams import get_own_stream

@@ -8,8 +8,6 @@ A record also covers any conflict between a subset of its values. This matters b
 another controller may have seen any two first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 

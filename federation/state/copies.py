@@ -3,8 +3,6 @@
 The mover signs each copy, so a copy stays valid when a revocation voids its original.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from federation.events.aspects import EXISTENCE, PLACEMENT

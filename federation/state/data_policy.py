@@ -7,8 +7,6 @@ Each controller enforces the policies that it has received. A domain's spec is i
 ahead of the domain's observations.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from federation.events.aspects import DOMAIN_SPEC

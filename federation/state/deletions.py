@@ -7,8 +7,6 @@ To prevent this, a deletion lists the values that its writer had seen. Every con
 have other values (`FederationState.lost_changes`), and `federation.writes.lost_changes` turns them into conflicts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from federation.events.aspects import DECLARED, EXISTENCE

@@ -17,8 +17,6 @@ The checksum is a CRC-32 of the original event bytes. As in etcd's corruption ch
 cryptographic hash would add nothing, because a compromised peer can claim any digest.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@ This controller cannot distinguish the two cases, so it publishes a record of th
 as they are recovered. `federation.state.voided_events` uses the same record for events that a revocation has voided.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable
 from itertools import accumulate

@@ -8,8 +8,6 @@ state.
 A plain report does not load a cold node. The reports that a batch replaces are read from the store at once.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Protocol

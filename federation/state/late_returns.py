@@ -6,8 +6,6 @@ are indistinguishable from forgeries with a leaked old key, so only their writer
 writer then raises the final positions (`federation.writes.key_change`).
 """
 
-from __future__ import annotations
-
 from federation.events.identifiers import Lane, StreamId
 from federation.events.incarnations import get_restore_time_ms, is_restored
 from federation.state.state import FederationState

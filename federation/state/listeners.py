@@ -1,19 +1,14 @@
 """Selects the listeners that a commit concerns, by the topics that they have declared with `listens_to`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from federation.state.applied import AppliedCommit, get_declared_topics
 
 #: Maximum number of combinations of topics whose listeners are cached. A steady workload has only a few.
 MAX_CACHED_SELECTIONS = 256
 
-R = TypeVar("R")
 
-
-class Listeners(Generic[R]):
+class Listeners[R]:
     """An ordered set of commit listeners, which selects those that a commit concerns. `R` is their return type."""
 
     def __init__(self) -> None:

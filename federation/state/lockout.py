@@ -4,8 +4,6 @@ Every credential of such a domain belongs to the revoked host. The result is der
 holds even if a restore or a concurrent write has masked the withdrawal of the domain's CA.
 """
 
-from __future__ import annotations
-
 from federation.events.aspects import KEY_GRANT
 from federation.events.identifiers import Key
 from federation.state.state import FederationState

@@ -1,7 +1,5 @@
 """Queries domain move records (`proto/souverix/internal/v1/moves.proto`). `federation.writes.moves` writes them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY

@@ -16,8 +16,6 @@ detected again.
 collisions.
 """
 
-from __future__ import annotations
-
 from federation.events.aspects import NAME_COLLISION
 from federation.events.identifiers import Key, StreamId
 from federation.events.merge import Siblings

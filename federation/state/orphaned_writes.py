@@ -9,8 +9,6 @@ order, so this set is the same for every arrival order. The values are its membe
 a cycle of citations leaves none, all members are values, and conflict until the next write.
 """
 
-from __future__ import annotations
-
 from federation.events.aliases import supersedes
 from federation.events.causality import includes
 from federation.events.codec import Write

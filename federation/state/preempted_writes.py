@@ -7,8 +7,6 @@ predecessor. The zone then appends its value again (`federation.writes.repair`),
 This holds only in the zone's current incarnation. In an earlier one, a restore may have lost event 50.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from federation.events.aliases import find_alias

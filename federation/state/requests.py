@@ -1,7 +1,5 @@
 """The idempotency cache, which remembers executed requests so that a retry is not executed again."""
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections import deque

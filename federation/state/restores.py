@@ -1,7 +1,5 @@
 """Reads the records of a controller's restores. `controller.fleet.recovery` writes them."""
 
-from __future__ import annotations
-
 from federation.events.aspects import LOG_ROLLED_BACK
 from federation.events.codec import Write
 from federation.events.identifiers import Identity, Key

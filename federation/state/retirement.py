@@ -5,8 +5,6 @@ tree, and sync links to their controllers are rejected. Retirement does not inva
 continue to replicate and merge the history of retired domains.
 """
 
-from __future__ import annotations
-
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from federation.events.aspects import RETIREMENT

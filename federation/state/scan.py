@@ -1,11 +1,9 @@
 """Scans the state without loading evicted (cold) subjects back into the in-memory table."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from federation.events.codec import Write
-from federation.events.identifiers import B, Key
+from federation.events.identifiers import Key
 from federation.events.merge import Siblings, pick_winner
 from federation.state.state import FederationState
 from federation.state.table import Aspects
@@ -25,7 +23,7 @@ class StateScan:
         self._domain = self._subject = ""
         self._aspects: Aspects = {}
 
-    def siblings(self, key: Key[B]) -> Siblings[B]:
+    def siblings[B](self, key: Key[B]) -> Siblings[B]:
         """Returns the key's concurrent values, or an empty tuple if it was never written."""
         domain, subject, aspect = key
         return self.aspects(domain, subject).get(aspect, ())
@@ -41,7 +39,7 @@ class StateScan:
             aspects = self._aspects
         return aspects
 
-    def winner(self, key: Key[B]) -> Write[B] | None:
+    def winner[B](self, key: Key[B]) -> Write[B] | None:
         """Returns the key's winning write, or None if it was never written."""
         siblings = self.siblings(key)
         return pick_winner(key, siblings, self.state.rank) if siblings else None

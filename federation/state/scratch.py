@@ -4,19 +4,17 @@ The copy is lazy where the state grows with the fleet: a subject or a stream is 
 Until then, reads see the real state, including the commits that it applies in the meantime.
 """
 
-from __future__ import annotations
-
 import copy
 from array import array
 from collections import ChainMap, deque
 from collections.abc import Iterable
 from enum import Enum
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
 from federation.events.codec import stream_from_message
-from federation.events.identifiers import B, Key, StreamId
+from federation.events.identifiers import Key, StreamId
 from federation.events.merge import Siblings
 from federation.rules.streams import ReceivedBatch
 from federation.state.applied import AppliedCommit
@@ -27,8 +25,6 @@ from federation.state.requests import IdempotencyCache
 from federation.state.state import FederationState
 from federation.state.table import Aspects, SubjectTable
 from souverix.internal.v1 import event_pb2
-
-T = TypeVar("T")
 
 
 class ScratchTable(SubjectTable):
@@ -45,7 +41,7 @@ class ScratchTable(SubjectTable):
         self.domains_of_subject = ChainMap({}, base.domains_of_subject)
         self.shared_nodes = list(base.shared_nodes)
 
-    def siblings(self, key: Key[B]) -> Siblings[B]:
+    def siblings[B](self, key: Key[B]) -> Siblings[B]:
         """See `SubjectTable.siblings`."""
         aspects = self._copies.get((key.domain, key.subject))
         return self._base.siblings(key) if aspects is None else aspects.get(key.aspect, ())
@@ -146,7 +142,7 @@ class ScratchState(FederationState):
             self._copied_streams.add(stream)
 
 
-def _copy_mutable(value: T, copies: dict[int, Any]) -> T:
+def _copy_mutable[T](value: T, copies: dict[int, Any]) -> T:
     """Copies containers, messages and this package's objects recursively. `copies` has the copies made so far, by ID.
 
     Unlike `copy.deepcopy`, it shares tuples, which is much faster, and foreign objects such as the store.

@@ -3,8 +3,6 @@
 Only `FederationState.apply` changes the state, one commit at a time. The same log always produces the same state.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections import deque
@@ -32,7 +30,7 @@ from federation.events.aspects import (
 from federation.events.chain import Verifier, chain_start, is_collapsed, matches_signature
 from federation.events.codec import EventDecoder, Write, stream_from_message
 from federation.events.features import PLACEHOLDER_ASPECTS
-from federation.events.identifiers import B, Dot, Key, Lane, Origin, StreamId, as_key
+from federation.events.identifiers import Dot, Key, Lane, Origin, StreamId, as_key
 from federation.events.incarnations import (
     FIRST_INCARNATION,
     get_generation,
@@ -150,7 +148,7 @@ class FederationState:
 
     # Queries.
 
-    def winner(self, key: Key[B]) -> Write[B] | None:
+    def winner[B](self, key: Key[B]) -> Write[B] | None:
         """Returns the winning write of a key, or None if the key was never written."""
         siblings = self.siblings(key)
         if not siblings:

@@ -1,7 +1,5 @@
 """Finds streams by domain and by recent activity, so that a sync session never scans the streams of other subtrees."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterable
 from itertools import islice

@@ -10,15 +10,13 @@ replaced on its own, while the node stays cold.
 Commands and deliveries are neither hot nor cold, and are not in the in-memory indexes: see `federation.state.commands`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, MutableMapping, Sequence
 from typing import Protocol
 
 from federation.errors import CorruptStore
 from federation.events.aspects import ACTUAL_STATE
 from federation.events.codec import Write
-from federation.events.identifiers import Aspect, B, Key, as_key
+from federation.events.identifiers import Aspect, Key, as_key
 from federation.events.merge import Siblings
 from federation.state.commands import COMMAND_PREFIX, CommandTable
 
@@ -82,7 +80,7 @@ class SubjectTable:
 
     # Queries.
 
-    def siblings(self, key: Key[B]) -> Siblings[B]:
+    def siblings[B](self, key: Key[B]) -> Siblings[B]:
         """Returns a key's concurrent values, or an empty tuple if it was never written. Loads a cold subject."""
         domain, subject, aspect = key
         subjects = self._by_domain.get(domain)

@@ -11,8 +11,6 @@ An event's effective timestamp is the minimum of its own timestamp and all caps 
 every controller computes the same value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from federation.events.aspects import TIMESTAMP_CAP

@@ -6,8 +6,6 @@ zone by its region. The zone's events then have no effect until it is registered
 report. The same applies to a domain whose declaration a key retirement has missed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 from federation.events.aliases import resolve_alias

@@ -8,8 +8,6 @@ Invariant: restoring the parts and subjects and then applying the later commits 
 whole log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice

@@ -3,8 +3,6 @@
 The subject table is not included, because the store restores it separately.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

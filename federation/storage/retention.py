@@ -20,8 +20,6 @@ The approach resembles Kafka's log compaction, which also keeps the latest value
 handling of causal contexts and signatures is specific to Souverix.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 
 from google.protobuf.message import DecodeError

@@ -1,7 +1,5 @@
 """Converts writes to and from the store's compact format, leaving the event bytes unchanged."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from federation.errors import CorruptStore

@@ -5,8 +5,6 @@ acknowledgement. Telemetry is the exception, because an event may refer to a blo
 event is stored and applied immediately, but is acknowledged only when the blob's chunks are durable too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Mapping
 
 from federation.events.codec import stream_from_message, stream_to_message

@@ -5,8 +5,6 @@ again. Its parent therefore attaches its own arrival times to the events that it
 event's timestamp is no substitute, because a compromised writer can backdate it.
 """
 
-from __future__ import annotations
-
 from federation.events.identifiers import StreamId
 from federation.state.state import FederationState
 from federation.sync.fork_search import LogQuery, get_chain_hash, read_batch

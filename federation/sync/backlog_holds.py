@@ -8,8 +8,6 @@ A hold normally ends when the child has all of its events. That may never happen
 restore, or the child can reject a stream. So the child also ends the holds of every link that is no longer announced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final
 

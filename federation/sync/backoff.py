@@ -1,7 +1,5 @@
 """Retry backoff. The caller supplies the random number for the jitter."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

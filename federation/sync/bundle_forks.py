@@ -4,8 +4,6 @@ The importer runs the same comparison as in a session (`federation.sync.fork_sea
 peer's bundle. If a child must truncate a stream, the parent says so in its next bundle manifest.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Generator, Iterable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ A bundle contains the same events that a sync session would send, so syncing by 
 result. The driver does the file I/O.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

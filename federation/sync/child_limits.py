@@ -8,8 +8,6 @@ Control and audit events have the same limits as state and telemetry events, but
 reports therefore cannot delay a command result, and a flood of commands is still limited.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Mapping
 from functools import lru_cache

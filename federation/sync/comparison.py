@@ -8,18 +8,13 @@ A child with few streams does not wait to learn which digests differ. Its hello 
 positions, so both sides can send events one round trip earlier.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
-from typing import TypeVar
 
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, StreamId
 from federation.rules.streams import StreamState
 from souverix.internal.v1 import sync_pb2
-
-T = TypeVar("T")
 
 #: Positions per frame. 1,000 positions of about 100 bytes stay far below gRPC's message limit.
 POSITIONS_PER_FRAME = 1000
@@ -102,6 +97,6 @@ class LogComparison:
         return [sync_pb2.HavePositions(positions=page, last=page is pages[-1]) for page in pages]
 
 
-def _paginate(entries: Sequence[T]) -> list[Sequence[T]]:
+def _paginate[T](entries: Sequence[T]) -> list[Sequence[T]]:
     """Splits entries into pages. Always returns at least one page, to carry the `last` flag."""
     return [entries[i : i + POSITIONS_PER_FRAME] for i in range(0, len(entries), POSITIONS_PER_FRAME)] or [[]]

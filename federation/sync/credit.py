@@ -1,7 +1,5 @@
 """Credit-based flow control for a sync session, measured in bytes of events."""
 
-from __future__ import annotations
-
 from federation.errors import PeerError
 from federation.sync.handshake import CREDIT_BYTES
 

@@ -1,7 +1,5 @@
 """Tracks where the peer's log diverges from the local log, including events that cannot be verified yet."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from federation.events.identifiers import Lane, StreamId

@@ -1,7 +1,5 @@
 """The effects that a sync session returns to its driver for execution."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 

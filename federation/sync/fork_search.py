@@ -27,11 +27,9 @@ The searches are generators that do no I/O. They yield a commit offset to read o
 sends back the commit (filtered by `Truncations.filter_commit`) or the response.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from federation.errors import PeerError
 from federation.events.chain import chain_start, hash_batch_prefix, is_collapsed, is_same_history, matches_signature
@@ -46,14 +44,12 @@ from federation.writes.receive import can_vouch_for, is_above_writer, trim_batch
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import stream_pb2
 
-T = TypeVar("T")
-
 #: A generator that yields log offsets and is sent the commits at those offsets.
-LogQuery = Generator[int, event_pb2.Commit, T]
+type LogQuery[T] = Generator[int, event_pb2.Commit, T]
 
 #: A generator that can also yield queries for the peer, and batches to store with `repair.adopt`. For a batch, it is
 #: sent the offset of the commit that stored it.
-PeerQuery = Generator[
+type PeerQuery[T] = Generator[
     int | sync_pb2.FindFork | sync_pb2.ShowBatch | event_pb2.EventBatch,
     event_pb2.Commit | sync_pb2.ForkFound | sync_pb2.BatchShown | int,
     T,

@@ -16,8 +16,6 @@ readable. A stream cannot be appended across a gap, and a declaration may have b
 parent writes the membership events of such a domain again, with their original timestamps. Sync then returns the rest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The sync handshake: builds the local hello frame and validates the peer's."""
 
-from __future__ import annotations
-
 from federation.state.retirement import retirement_message
 from federation.state.state import FederationState
 from federation.sync.effects import Close

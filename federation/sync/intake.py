@@ -5,8 +5,6 @@ sends them again when the throttle is lifted. If a child ignores the throttle, t
 stream and the positions are compared again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 from federation.errors import PeerError

@@ -1,7 +1,5 @@
 """Computes sync debt: the events that a peer has not acknowledged, and the estimated time to send them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 

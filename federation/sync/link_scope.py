@@ -16,8 +16,6 @@ There are four exceptions:
 - Nothing is exchanged with a retired child, not even its retirement record (`federation.state.retirement`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 

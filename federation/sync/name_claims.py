@@ -5,8 +5,6 @@ them. The check happens before a batch is stored, so each ID has only one meanin
 `federation.state.name_collisions` for the resulting records.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from federation.events.aspects import AUTHORITY, EXISTENCE, KEY_GRANT, NAME_COLLISION

@@ -16,8 +16,6 @@ Consecutive batches with the same stream, signing key and writer epoch are joine
 signature. The receiver then verifies one signature for a thousand single-event commits. Event bytes are never modified.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections import deque

@@ -9,8 +9,6 @@ node link changes, rollout steps and progress, the commands issued within the su
 resources that users declare in bulk. The subtree acts on these without its parent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The sync session state machine: its phases, their allowed frames, and the transitions between them."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from typing import Final

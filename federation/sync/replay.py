@@ -4,8 +4,6 @@ Both sides derive the backlog from the stream positions that they exchange anywa
 total is fixed and the progress never moves backwards. The result is only displayed, and never affects replication.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

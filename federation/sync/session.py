@@ -9,8 +9,6 @@ they are acknowledged and their credit is returned. Progress depends only on str
 resume from any replica and over any connection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 
 from federation.errors import InvalidWrite, PeerError

@@ -1,7 +1,5 @@
 """Sync session settings and their defaults."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ writing, so a key is compared only if each side has applied the events of the ot
 peer lists event 7 of a stream that is applied here only up to event 5, the difference is just replication lag.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from itertools import chain, islice
 from typing import Final

@@ -17,8 +17,6 @@ A verdict alone never changes the state, because the peer may be the one that is
 and can start a fork search (`federation.sync.divergence.find_suspect_positions`).
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final, NamedTuple

@@ -6,8 +6,6 @@ A stolen parent could do the same to the streams of its replacement. The sender 
 known, or until an operator has accepted or discarded them.
 """
 
-from __future__ import annotations
-
 from federation.events.chain import signature_message
 from federation.events.identifiers import Lane, StreamId
 from federation.events.incarnations import FIRST_INCARNATION, get_generation

@@ -1,7 +1,5 @@
 """Starts and ends a controller's backlog holds (`federation.state.backlog_holds`), as its parent announces them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Container
 from dataclasses import replace

@@ -5,8 +5,6 @@ appended. `Proposal.receive` reuses the result if the stream's chain hash is sti
 batch again. `federation.writes.receive` decides whether to accept the batch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

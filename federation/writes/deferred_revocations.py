@@ -12,8 +12,6 @@ An administrator's confirmation of the membership replaces step 2. Each step is 
 new leader or a rebuilt controller continues the procedure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from copy import deepcopy
 

@@ -10,8 +10,6 @@ enrollment and new secrets, and excludes the domain's nodes from rollouts. `atta
 an existing domain. The assignment is irreversible.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any

@@ -3,8 +3,6 @@
 This controller does not execute a tracked request locally, because the request could then run twice.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import NamedTuple
 

@@ -12,8 +12,6 @@ restored from an earlier backup signs with the old key until it learns of the ch
 second retirement covers those events.
 """
 
-from __future__ import annotations
-
 from federation.errors import InvalidField
 from federation.events.aspects import KEY_RETIREMENT
 from federation.events.identifiers import Identity, Origin, StreamId

@@ -5,8 +5,6 @@ context excludes the deletion, so the two conflict. The event has the same prece
 bindings, where the deletion always wins: revoked permissions must be restored explicitly.
 """
 
-from __future__ import annotations
-
 from federation.events.aspects import EXISTENCE
 from federation.events.clock import hlc_to_ms, ms_to_hlc
 from federation.events.identifiers import Key

@@ -12,8 +12,6 @@ Only decisions that withdraw trust are reinstated. A lost join is merely reporte
 have missed, or may be withholding, the retirement that followed.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import NamedTuple, Protocol
 

@@ -6,10 +6,8 @@ the coordinator keeps copying until they confirm that they have stopped. A late 
 its writer had not seen.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from google.protobuf.message import Message
 
@@ -51,8 +49,6 @@ from souverix.internal.v1.assignment_pb2 import NodeAssignment
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.internal.v1.records_pb2 import Placement
 from souverix.v1 import domain_pb2, graph_pb2, move_pb2
-
-M = TypeVar("M", bound=Message)
 
 #: The domain resources that clients declare. Jobs are excluded, because their progress is tied to the old tree.
 _DECLARATIONS: Final = [
@@ -224,7 +220,7 @@ def copy_declarations(proposal: Proposal, move: DomainMove) -> int:
     return count
 
 
-def rewrite_for_successor(value: M, move: DomainMove) -> M:
+def rewrite_for_successor[M: Message](value: M, move: DomainMove) -> M:
     """Returns a copy of `value` in which the old domain and parent are replaced by the new domain and parent."""
     copy = type(value)()
     copy.CopyFrom(value)

@@ -14,8 +14,6 @@ record then determines the phase, and the coordinator writes again whatever that
 finish is cancelled, if necessary by retiring its successor, and its nodes return to the source.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection
 from functools import partial

@@ -12,15 +12,13 @@ The nearest common ancestor awards the ID to the node that it saw first, and wri
 working within its own subtree.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple, Protocol
 
 from federation.events.aspects import EXISTENCE, PLACEMENT
 from federation.events.codec import Write
-from federation.events.identifiers import B, Key, Lane, StreamId, as_key
+from federation.events.identifiers import Key, Lane, StreamId, as_key
 from federation.state.name_collisions import (
     collision_key,
     find_domains_with_collision,
@@ -42,7 +40,7 @@ LAST_EPOCH = 2**64 - 1
 class ValueReader(Protocol):
     """A source of current values: the state, a proposal or a point-in-time view."""
 
-    def winner(self, key: Key[B]) -> Write[B] | None:
+    def winner[B](self, key: Key[B]) -> Write[B] | None:
         """Returns the winning write of a key, or None if the key was never written."""
 
 

@@ -1,7 +1,5 @@
 """Finds the records that a controller writes automatically: confirmations, conflicts, dropped events and caps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain
 

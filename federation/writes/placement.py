@@ -25,8 +25,6 @@ that domain's controller observes it.
 If the old domain itself has moved, only writes from before that move's cutoff are copied (`federation.writes.moves`).
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from functools import partial

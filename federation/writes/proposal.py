@@ -8,8 +8,6 @@ and reverts to it if the request is rejected. It then builds the commit, appends
 append fails, the proposal is discarded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -30,7 +28,7 @@ from federation.events.codec import (
     with_audit_timestamp,
     with_context,
 )
-from federation.events.identifiers import Aspect, B, Dot, Identity, Key, Lane, StreamId, as_key
+from federation.events.identifiers import Aspect, Dot, Identity, Key, Lane, StreamId, as_key
 from federation.events.incarnations import FIRST_INCARNATION
 from federation.events.merge import Siblings, conflicting_writes, context_after, merge, pick_winner
 from federation.rules.key_proofs import sign_endorsement
@@ -197,12 +195,12 @@ class Proposal:
         """Makes further requests wait for the next commit, so that they see this commit's effects."""
         self._closed = True
 
-    def siblings(self, key: Key[B]) -> Siblings[B]:
+    def siblings[B](self, key: Key[B]) -> Siblings[B]:
         """Returns the concurrent values of a key, including this commit's local writes."""
         siblings = self._overlay.get(key)
         return siblings if siblings is not None else self.state.siblings(key)
 
-    def winner(self, key: Key[B]) -> Write[B] | None:
+    def winner[B](self, key: Key[B]) -> Write[B] | None:
         """Returns the winning write of a key, including this commit's local writes, or None."""
         siblings = self.siblings(key)
         if not siblings:
@@ -235,7 +233,7 @@ class Proposal:
 
     # Local writes.
 
-    def write(
+    def write[B](
         self,
         domain: str,
         subject: str,

@@ -15,8 +15,6 @@ copied, a controller copies another's writes only if it received them before a r
 requesters. After a fork repair, the writer itself makes the copy, which its revocation would void like the original.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 

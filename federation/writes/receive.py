@@ -5,8 +5,6 @@ A batch is accepted, ignored as a duplicate, declined, rejected because of a gap
 applied.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -5,8 +5,6 @@ context then covers the same writes as it did originally. See `federation.sync.f
 an example.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from federation.errors import PeerError

@@ -12,8 +12,6 @@ Invariant: the controller receives no events until step 3 is complete, so the po
 step is derived from the state, so a new leader continues the procedure.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from federation.errors import WrongState

@@ -1,7 +1,5 @@
 """Determines whether a controller can currently sign events and, if not, explains the remedy."""
 
-from __future__ import annotations
-
 from federation.errors import SigningKeyNotActive
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.events.incarnations import get_generation, is_restored, is_valid_incarnation

@@ -5,8 +5,6 @@ invalid, along with anything that depends on them. The revoked controller can co
 granted with its next key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from federation.errors import DomainOutOfScope, InvalidWrite, NotFound, WrongState

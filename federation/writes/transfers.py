@@ -7,8 +7,6 @@ Every step is derived from committed events, so a transfer resumes after a failo
 transfer also starts a new term. Otherwise, a stale release could complete a later transfer.
 """
 
-from __future__ import annotations
-
 from federation.errors import InvalidWrite, NotFound, WrongState
 from federation.events.aspects import AUTHORITY, AUTHORITY_RELEASE
 from federation.events.identifiers import Key, StreamId

@@ -1,11 +1,9 @@
 """The bundle logic that the CLI and the console share: which files to import in which order, and what to report."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import BinaryIO, Generic, Protocol, TypeVar
+from typing import BinaryIO, Protocol
 
 from rich.filesize import decimal
 
@@ -51,9 +49,6 @@ _MAX_ID_CHARS = 63
 class _Named(Protocol):
     @property
     def name(self) -> str: ...
-
-
-File = TypeVar("File", bound=_Named)
 
 
 def parse_public_key(text: str) -> bytes:
@@ -116,7 +111,7 @@ def read_header(file: BinaryIO) -> bundle_pb2.Manifest:
 
     try:
         manifest = read_unverified_manifest(file)
-    except (InvalidBundle, OSError):
+    except InvalidBundle, OSError:
         return bundle_pb2.Manifest()
     return bundle_pb2.Manifest(
         set_id=manifest.set_id[:_MAX_ID_CHARS],
@@ -129,12 +124,12 @@ def read_header(file: BinaryIO) -> bundle_pb2.Manifest:
     )
 
 
-def find_blocked(results: Mapping[File, controller_pb2.ImportResult]) -> list[File]:
+def find_blocked[File: _Named](results: Mapping[File, controller_pb2.ImportResult]) -> list[File]:
     """Returns the files that cannot be imported because earlier data is missing."""
     return [file for file, result in results.items() if result.outcome == controller_pb2.IMPORT_OUTCOME_GAP]
 
 
-class BundleFiles(Generic[File]):
+class BundleFiles[File: _Named]:
     """The files that a user wants to import together. `headers` has the result of `read_header` for each file."""
 
     def __init__(self, headers: Mapping[File, bundle_pb2.Manifest]) -> None:

@@ -1,7 +1,5 @@
 """Shell completion for resource names. Lookups use a short timeout and fail silently."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import suppress

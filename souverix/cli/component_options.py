@@ -4,8 +4,6 @@ Each value starts with a component name, as in `--version sip=2.0` or `--config 
 omitted if it is unambiguous.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Counts the nodes that a command affects, and asks for confirmation before large changes."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

@@ -1,11 +1,9 @@
 """The CLI's API client, configured from the global options."""
 
-from __future__ import annotations
-
 from collections import ChainMap
 from collections.abc import Callable, Iterator
 from dataclasses import fields
-from typing import Any, TypeVar
+from typing import Any
 
 from souverix.cli.data_age import DataAgeReporter
 from souverix.cli.output.output import Output
@@ -13,8 +11,6 @@ from souverix.cli.output.times import duration_seconds, parse_duration
 from souverix.client import Client, Context, WaitedTooLong
 from souverix.client.client import Unary
 from souverix.client.contexts import resolve_context
-
-Result = TypeVar("Result")
 
 # How long to retry while no replica responds. Kept short because a user is waiting.
 RETRY_FOR_S = 2.0
@@ -63,12 +59,12 @@ class Connection(Client):
         self.data_age = DataAgeReporter(self, output)
         self._calls.on_stale = self.data_age.report_staleness
 
-    def fetch_all(self, request: Unary[Result], limit: int = 0) -> Result:
+    def fetch_all[Result](self, request: Unary[Result], limit: int = 0) -> Result:
         """See `Client.fetch_all`."""
         self.data_age.record_request(request)
         return super().fetch_all(request, limit)
 
-    def call(self, request: Unary[Result] | Callable[[], Iterator[Unary[Result]]]) -> Result:
+    def call[Result](self, request: Unary[Result] | Callable[[], Iterator[Unary[Result]]]) -> Result:
         """See `Client.call`."""
         self.data_age.record_request(request)
         reply = super().call(request)

@@ -3,8 +3,6 @@
 A command shows the age once and warns about each site once, however many requests it sends.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

@@ -1,13 +1,11 @@
 """Reads configurations, specs and resources from files, from standard input and from KEY=VALUE options."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.json_format import ParseDict
 from google.protobuf.message import Message
@@ -22,8 +20,6 @@ from souverix.trust.bounded_files import read_bounded
 
 # Controllers reject events larger than 1 MiB, so a file beyond this limit cannot be a valid document.
 MAX_INPUT_BYTES = 4 * 1024 * 1024
-
-Resource = TypeVar("Resource", bound=Message)
 
 
 #: A function that encrypts a secret, given its plaintext and field path. Raises BadInput.
@@ -232,7 +228,9 @@ def _encrypt_secrets(value: Any, encrypt: Encrypt, field_path: tuple[str, ...]) 
     return value
 
 
-def read_resource(path: str, noun: str, kind: type[Resource], encrypt: Encrypt = reject_secret) -> Resource:
+def read_resource[Resource: Message](
+    path: str, noun: str, kind: type[Resource], encrypt: Encrypt = reject_secret
+) -> Resource:
     """Reads a resource from a file. Raises BadInput and FilesUnusable.
 
     Args:

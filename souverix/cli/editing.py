@@ -1,7 +1,5 @@
 """The `edit` and `label` verbs. Both use etags, so they never overwrite a concurrent change."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any

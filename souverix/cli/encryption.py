@@ -1,7 +1,5 @@
 """Encrypts secret values for their target node or domain (docs/use/policies.md)."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from functools import cache

@@ -1,7 +1,5 @@
 """CLI errors and their exit codes. `main.py` prints the errors."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from souverix.cli.exit_codes import ExitCode

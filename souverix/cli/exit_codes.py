@@ -1,7 +1,5 @@
 """The exit codes of `souverixctl`."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Self
 

@@ -3,8 +3,6 @@
 Protobuf's own errors are deeply nested and refer to Python types.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple, cast
 

@@ -1,7 +1,5 @@
 """Global options, which may appear before or after the command name."""
 
-from __future__ import annotations
-
 from collections import ChainMap
 from collections.abc import Callable, Collection
 from enum import StrEnum

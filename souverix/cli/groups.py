@@ -1,7 +1,5 @@
 """Command groups with untruncated summaries and suggestions for mistyped commands."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 

@@ -3,8 +3,6 @@
 Expected errors are printed without a traceback.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys
@@ -40,7 +38,7 @@ def run(arguments: Sequence[str]) -> int:
         if hint := suggest_hint(error):
             click.echo(hint, err=True)
         return ExitCode.USAGE
-    except (click.Abort, KeyboardInterrupt):
+    except click.Abort, KeyboardInterrupt:
         _create_output(color).note("interrupted")
         return ExitCode.INTERRUPTED
     except BrokenPipeError:

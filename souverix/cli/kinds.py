@@ -1,7 +1,5 @@
 """The registry of resource kinds."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Any
 

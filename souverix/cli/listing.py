@@ -1,9 +1,7 @@
 """Shared implementation of list commands, including the -o, -l, -w and --limit options."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, MutableSequence, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 from google.protobuf.message_factory import GetMessageClass
@@ -21,8 +19,6 @@ from souverix.client.errors import BadInput
 from souverix.formatting import enum_field_name
 from souverix.settings.options import Decorator, combined, option
 from souverix.v1 import reads_pb2
-
-Reply = TypeVar("Reply")
 
 #: Maximum number of rows of a watch's initial state that are buffered to align their columns.
 MAX_BATCH_ROWS = 1000
@@ -89,7 +85,7 @@ def reject_selector(option_values: Mapping[str, Any]) -> None:
         )
 
 
-def send_list(
+def send_list[Reply](
     session: Session,
     request: Unary[Reply],
     option_values: Mapping[str, Any],
@@ -122,7 +118,7 @@ def send_list(
     return typed_reply
 
 
-def fetch_list(
+def fetch_list[Reply](
     session: Session, request: Unary[Reply], limit: int, predicate: Callable[[Any], bool] | None = None
 ) -> Reply:
     """Fetches the first `limit` items (0 for all) that satisfy `predicate`. Raises `ApiError`."""

@@ -1,7 +1,5 @@
 """Shared options and arguments. Their names match request fields, so that `apply_options` can copy their values."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Warns when a secret or node is placed in a domain whose data replicates to child controllers."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from souverix.cli.session import Session

@@ -3,8 +3,6 @@
 Keep this module's imports light, because every invocation loads them.
 """
 
-from __future__ import annotations
-
 from importlib.util import resolve_name
 
 import click

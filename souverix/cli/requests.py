@@ -4,13 +4,11 @@ Options are matched to fields by name, with `__` for nesting: `constraints__min_
 `constraints.min_battery_pct`. Options without a matching field are ignored.
 """
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import reduce
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -21,8 +19,6 @@ from souverix.client.errors import ETAG_MISMATCH, ApiError, BadInput
 from souverix.formatting import enum_name
 from souverix.settings.options import Decorator, combined, option
 
-Reply = TypeVar("Reply")
-
 #: Retry limit and interval for a read-modify-write. The delay lets a concurrent change replicate to an upstream
 #: controller that serves the read.
 MAX_ATTEMPTS = 5
@@ -32,13 +28,13 @@ ATTEMPT_INTERVAL_S = 0.2
 _RETRY_OPTIONS = ("request_id", "validate_only", "durable_at", "yes")
 
 
-def send(session: Session, request: Unary[Reply], option_values: Mapping[str, Any]) -> Reply:
+def send[Reply](session: Session, request: Unary[Reply], option_values: Mapping[str, Any]) -> Reply:
     """Copies option values into a request, sends the request, and returns the reply. Raises BadInput or ApiError."""
     apply_options(request, option_values)
     return session.connection.call(request)
 
 
-def retry_on_etag_mismatch(write: Callable[[], Reply]) -> Reply:
+def retry_on_etag_mismatch[Reply](write: Callable[[], Reply]) -> Reply:
     """Calls `write`, a read-modify-write operation, and retries it on an etag mismatch. Raises ApiError."""
     for _ in range(MAX_ATTEMPTS - 1):
         try:

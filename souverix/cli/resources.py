@@ -4,8 +4,6 @@ A kind is defined by its message type, table columns and options. `editing` and 
 docs/develop/code.md shows how to add a kind.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
@@ -422,8 +420,8 @@ class Resource:
                         "use the same name on the command line as in the file",
                     )
                 replaced_fields = [field for field in self.writable if from_file.HasField(field)]
-                for field in replaced_fields:
-                    getattr(updated_resource, field).CopyFrom(getattr(from_file, field))
+                for replaced in replaced_fields:
+                    getattr(updated_resource, replaced).CopyFrom(getattr(from_file, replaced))
                 etag = etag or from_file.etag
             updated_resource.etag = etag or ""
             edits = ComponentEdits(option_values, encrypt)

@@ -1,7 +1,5 @@
 """Result formatting shared by all resource kinds: colours, flags, ages and write outcomes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import reduce
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """kubectl-style label selectors, such as `site=harbour,tier in (edge,core),!retired`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 The connection is opened on the first RPC.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import ChainMap
 from contextlib import closing

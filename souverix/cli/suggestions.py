@@ -1,7 +1,5 @@
 """Suggests the `souverixctl` equivalent of an unknown command, such as a kubectl command."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from itertools import takewhile

@@ -3,8 +3,6 @@
 Each kind's module registers its commands with these verbs, and is imported only when the kind is used.
 """
 
-from __future__ import annotations
-
 from difflib import get_close_matches
 from importlib import import_module
 from typing import TYPE_CHECKING, Any

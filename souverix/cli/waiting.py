@@ -1,7 +1,5 @@
 """The `wait` verb. Only up-to-date state can meet a condition; unknown or stale state never does."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -14,8 +14,6 @@ A `Domain` does not say which link on its route is down. A link that failed befo
 caller cannot see, would thus pass for a planned absence. For such routes, clients ask for the controller's verdict.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Collection, Sequence

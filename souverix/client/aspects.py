@@ -1,7 +1,5 @@
 """Aspect names that are not declared in the API schema."""
 
-from __future__ import annotations
-
 from typing import Final
 
 #: Placeholder aspects for events that the controller cannot decode because a newer release wrote them.

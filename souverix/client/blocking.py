@@ -4,10 +4,8 @@ It drives the coroutines of `AsyncClient` over blocking channels. The coroutines
 completion without an event loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Iterator
-from typing import Self, TypeVar, Unpack
+from typing import Self, Unpack
 
 from souverix.client.client import BlockingCalls, Streaming, Unary
 from souverix.client.command_results import CommandResult
@@ -15,8 +13,6 @@ from souverix.client.commands import AsyncCommand, Parameters, ScriptOptions
 from souverix.client.contexts import Context
 from souverix.dial.dialer import run_blocking
 from souverix.v1 import command_pb2
-
-T = TypeVar("T")
 
 
 class Client:
@@ -47,23 +43,23 @@ class Client:
         """See `AsyncClient.handshake_s`."""
         return self._calls.handshake_s
 
-    def call(self, request: Unary[T] | Callable[[], Iterator[Unary[T]]]) -> T:
+    def call[T](self, request: Unary[T] | Callable[[], Iterator[Unary[T]]]) -> T:
         """See `AsyncClient.call`."""
         return run_blocking(self._calls.call(request))
 
-    def stream(
+    def stream[T](
         self, request: Streaming[T] | Callable[[], Iterator[Streaming[T]]], limit_s: float | None = None
     ) -> Iterator[T]:
         """See `AsyncClient.stream`."""
         return _iterate_blocking(self._calls.stream(request, limit_s))
 
-    def watch(
+    def watch[T](
         self, request: Streaming[T], limit_s: float | None = None, opened: Callable[[], object] = lambda: None
     ) -> Iterator[T]:
         """See `AsyncClient.watch`."""
         return _iterate_blocking(self._calls.watch(request, limit_s, opened))
 
-    def fetch_all(self, request: Unary[T], limit: int = 0) -> T:
+    def fetch_all[T](self, request: Unary[T], limit: int = 0) -> T:
         """See `AsyncClient.fetch_all`."""
         return run_blocking(self._calls.fetch_all(request, limit))
 
@@ -115,7 +111,7 @@ class Command:
         return run_blocking(self._command.cancel(reason))
 
 
-def _iterate_blocking(replies: AsyncGenerator[T, None]) -> Iterator[T]:
+def _iterate_blocking[T](replies: AsyncGenerator[T]) -> Iterator[T]:
     try:
         while True:
             yield run_blocking(anext(replies))

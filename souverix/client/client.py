@@ -1,7 +1,5 @@
 """The asyncio client. `souverix.client.blocking` runs the same coroutines synchronously."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -12,7 +10,7 @@ import weakref
 from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterator, Sequence
 from contextlib import aclosing
 from functools import cache
-from typing import Any, Protocol, Self, TypeVar, Unpack
+from typing import Any, Protocol, Self, Unpack
 
 import grpc
 import grpc.aio
@@ -36,9 +34,6 @@ from souverix.index_lag import PENDING_NODES_METADATA, record_index_lag
 from souverix.tasks import MAX_RESTART_DELAY_S, restart_on_failure, spawn
 from souverix.unknown_fields import has_unknown_fields, has_unknown_spec_values
 from souverix.v1 import command_pb2
-
-T = TypeVar("T")
-Reply = TypeVar("Reply", covariant=True)
 
 INITIAL_BACKOFF_S = 0.25
 MAX_BACKOFF_S = 0.5
@@ -72,14 +67,14 @@ _WRITES_WITHOUT_REQUEST_ID = ("Delete", "Import", "Renew", "Request", "Rotate", 
 _LOG = logging.getLogger("souverix.client")
 
 
-class Unary(Protocol[Reply]):
+class Unary[Reply](Protocol):
     """A request with a single reply. The generated stubs declare the reply type."""
 
     @property
     def __reply__(self) -> Reply: ...
 
 
-class Streaming(Protocol[Reply]):
+class Streaming[Reply](Protocol):
     """A request with a stream of replies."""
 
     @property
@@ -140,7 +135,7 @@ class AsyncClient:
         """The connection setup time in seconds, used to estimate link speed. Zero before the first RPC."""
         return self._connections.handshake_s
 
-    async def call(self, request: Unary[T] | Callable[[], Iterator[Unary[T]]]) -> T:
+    async def call[T](self, request: Unary[T] | Callable[[], Iterator[Unary[T]]]) -> T:
         """Sends a request and returns the reply. Raises ApiError.
 
         If a replica is unreachable or is not the leader, the next address is tried. Writes get a request ID
@@ -152,20 +147,20 @@ class AsyncClient:
         replies: list[T] = [reply async for reply in self._call_with_retries(request, None, is_unary=True)]
         return replies[0]
 
-    def stream(
+    def stream[T](
         self,
         request: Streaming[T] | Callable[[], Iterator[Streaming[T]] | AsyncIterable[Streaming[T]]],
         limit_s: float | None = None,
-    ) -> AsyncGenerator[T, None]:
+    ) -> AsyncGenerator[T]:
         """Yields the replies of a streaming RPC for at most `limit_s` seconds. Raises ApiError.
 
         The client fails over to other addresses only until the first reply arrives.
         """
         return self._call_with_retries(request, limit_s)
 
-    async def watch(
+    async def watch[T](
         self, request: Streaming[T], limit_s: float | None = None, opened: Callable[[], object] = lambda: None
-    ) -> AsyncGenerator[T, None]:
+    ) -> AsyncGenerator[T]:
         """Yields watch replies for at most `limit_s` seconds, reconnecting as needed. Raises ApiError.
 
         After a reconnect, the watch continues from the last resume token. If there is no token or it has expired, the
@@ -219,7 +214,7 @@ class AsyncClient:
                 self._note(f"{error.address}: {cause}; the watch is {action}")
             await maybe_await(self._sleep(INITIAL_BACKOFF_S))
 
-    async def fetch_all(self, request: Unary[T], limit: int = 0) -> T:
+    async def fetch_all[T](self, request: Unary[T], limit: int = 0) -> T:
         """Fetches up to `limit` entries (0 for all) of a paginated list, and merges the pages into one reply.
 
         `next_page_token` is set if more entries remain. Other singular fields come from the last page that sets them.
@@ -296,7 +291,7 @@ class AsyncClient:
         *,
         is_unary: bool = False,
         adapt_request: Callable[[Any, float], None] = lambda request, handshake_s: None,
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         """Sends a request or request stream with retries and failover, and yields the replies. Raises ApiError.
 
         `adapt_request` is called with the handshake duration before each attempt, to size the request for the link
@@ -384,7 +379,7 @@ class AsyncClient:
         metadata: Any,
         deadline_s: float,
         is_unary: bool,
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         """Makes one RPC attempt and yields its replies. The type of `first_request` selects the method. Raises
         ApiError.
         """
@@ -533,7 +528,7 @@ class BlockingCalls(AsyncClient):
 def create_renewer(context: Context) -> Renewer:
     """Returns a renewer for the certificate in `context.tls`, for programs that renew on their own schedule."""
 
-    async def call(issuer_context: Context, request: Unary[T]) -> T:
+    async def call[T](issuer_context: Context, request: Unary[T]) -> T:
         async with BlockingCalls(issuer_context) as client:
             return await client.call(request)
 
@@ -618,7 +613,7 @@ def _copy(request: Any) -> Any:
     return copy
 
 
-async def _iterate(call: Any) -> AsyncGenerator[Any, None]:
+async def _iterate(call: Any) -> AsyncGenerator[Any]:
     """Adapts a synchronous or asynchronous message iterator to an async generator."""
     if isinstance(call, AsyncIterable):
         async for reply in call:

@@ -1,7 +1,5 @@
 """The results of a command, and the tracking of which nodes still owe one."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from itertools import islice

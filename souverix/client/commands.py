@@ -1,7 +1,5 @@
 """Builds the request that runs a script, and follows an issued command."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import aclosing
 from datetime import timedelta
@@ -98,7 +96,7 @@ class _Client(Protocol):
 
     async def call(self, request: Any) -> Any: ...
 
-    def watch(self, request: Any, limit_s: float | None) -> AsyncGenerator[Any, None]: ...
+    def watch(self, request: Any, limit_s: float | None) -> AsyncGenerator[Any]: ...
 
 
 class AsyncCommand:
@@ -114,7 +112,7 @@ class AsyncCommand:
         """The command's name, "commands/ID". `get_command` returns a new handle for it, even in another process."""
         return self.state.name
 
-    async def results(self, timeout_s: float | None = None) -> AsyncGenerator[CommandResult, None]:
+    async def results(self, timeout_s: float | None = None) -> AsyncGenerator[CommandResult]:
         """Yields each node's final result once, as it arrives, and ends after the last one.
 
         The iterator continues across failovers. INDETERMINATE counts as final. Each call starts again with the results

@@ -1,7 +1,5 @@
 """Manages the connection that a client's RPCs share, and diagnoses connection failures."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import Counter

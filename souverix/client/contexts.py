@@ -1,7 +1,5 @@
 """Contexts: controller addresses and client credentials, shared by the Python client and `souverixctl`."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import re
@@ -43,7 +41,7 @@ _PRINCIPAL = re.compile(r"[a-z]+:[!-~]{1,128}")
 # A JSON Web Token: three parts in base64url.
 _TOKEN = re.compile(r"[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+")
 # The TOML value types that are accepted for each field annotation.
-_TYPES: Mapping[object, tuple[type, ...]] = {"str": (str,), "bool": (bool,), "float": (int, float)}
+_TYPES: Mapping[object, tuple[type, ...]] = {str: (str,), bool: (bool,), float: (int, float)}
 
 
 @dataclass(frozen=True, slots=True)

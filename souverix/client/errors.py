@@ -3,8 +3,6 @@
 In error messages, a word in backticks refers to a `Context` field or a request field.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Formats a node's gauges for display. `Node.gauge_time` dates all of them."""
 
-from __future__ import annotations
-
 from souverix.v1 import node_pb2
 
 

@@ -7,8 +7,6 @@ The first line is the status, in which autonomy is a state like any other. The s
 site that is not on schedule causes. A node with a last known state is never counted as live.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Collection, Sequence

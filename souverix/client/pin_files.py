@@ -4,8 +4,6 @@ If the file cannot be written, the pins last as long as the process. Certificate
 or has failed, because `cryptography` takes longer to load than many commands take to run.
 """
 
-from __future__ import annotations
-
 import fcntl
 import functools
 import hashlib
@@ -50,7 +48,7 @@ class PinFile:
             version = (stat.st_ino, stat.st_mtime_ns, stat.st_size)
             if version != self._version and stat.st_uid == self._read_trusted_uid():
                 self._pins, self._version = _decode(self.path.read_bytes()), version
-        except (OSError, ValueError, TypeError, LookupError, AttributeError):
+        except OSError, ValueError, TypeError, LookupError, AttributeError:
             if self._version is not None and not os.path.exists(self.path):
                 self._pins, self._version = CaPins(), None
         return self._pins
@@ -160,7 +158,7 @@ def _is_federation_root(ca: x509.Certificate) -> bool:
 
     try:
         certificate_identity(ca)
-    except (CertificateRejected, ValueError):
+    except CertificateRejected, ValueError:
         return False
     return ca.issuer == ca.subject
 

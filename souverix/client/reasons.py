@@ -1,7 +1,5 @@
 """Attaches an audit reason and a client name to RPCs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -6,8 +6,6 @@ certificate. The file also serves as a lock against concurrent renewals.
 `souverix.trust` is imported lazily, because it takes longer to load than many commands take to run.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import time
@@ -115,7 +113,7 @@ class Renewer:
             return False
         try:
             _, has_new_pins = self._fetch_trust_bundle(self._context, GetTrustBundleRequest())
-        except (ClientError, TrustError):
+        except ClientError, TrustError:
             return False
         return has_new_pins
 

@@ -1,7 +1,5 @@
 """Interprets rollout statuses and plans for the CLI and the console."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Sequence, Set
 

@@ -1,7 +1,5 @@
 """Formats a node's software for display, with one row per component and one for the host firmware."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 

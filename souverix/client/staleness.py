@@ -1,7 +1,5 @@
 """Parses the response metadata with which a controller reports that a reply may be stale."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar

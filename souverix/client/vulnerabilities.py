@@ -1,7 +1,5 @@
 """Vulnerability formatting shared by the CLI and the console."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from urllib.parse import unquote

@@ -1,7 +1,5 @@
 """Page routing, rendering and form handling for a single user's console."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import hmac

@@ -3,8 +3,6 @@
 A single-user console uses `KeyAuthenticator`. A shared console uses `sign_in.SignInAuthenticator`.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Sequence
 from typing import Protocol

@@ -1,7 +1,5 @@
 """The catalog of page-specific actions, keyed by the name in their `/do/NAME` URL."""
 
-from __future__ import annotations
-
 from souverix.console.forms import node_actions
 from souverix.console.forms.action import FormAction, Panel
 from souverix.console.pages import authority, conflicts, enrollments, rollout_actions

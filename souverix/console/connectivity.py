@@ -1,7 +1,5 @@
 """Derives what the pages show about the link to a domain or a node."""
 
-from __future__ import annotations
-
 import math
 from datetime import UTC, datetime
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Formats enums, timestamps and numbers for display."""
 
-from __future__ import annotations
-
 import difflib
 import importlib
 import pkgutil
@@ -9,7 +7,7 @@ import re
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from functools import cache
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
@@ -18,8 +16,6 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from souverix import v1
 from souverix.formatting import enum_name, format_whole_duration
 from souverix.v1.connectivity_pb2 import ConnectivityMode
-
-T = TypeVar("T")
 
 
 class ModeStyle(NamedTuple):
@@ -34,7 +30,7 @@ class ModeStyle(NamedTuple):
         return f"mode-{self.label.replace(' ', '-')}"
 
 
-class EnumTable(dict[int, T]):
+class EnumTable[T](dict[int, T]):
     """Maps enum numbers to their presentation. Indexing with a value from a newer release returns `unknown`."""
 
     def __init__(self, known: Mapping[int, T], unknown: T) -> None:
@@ -110,7 +106,7 @@ def humanize_message(text: str) -> str:
         if match["time"]:
             try:
                 return format_date(datetime.fromisoformat(match[0]))
-            except (ValueError, OverflowError):
+            except ValueError, OverflowError:
                 return match[0]
         if match["count"]:
             return format_number(int(match[0]))

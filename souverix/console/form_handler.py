@@ -1,7 +1,5 @@
 """Processes a user's form submissions one at a time, and deduplicates repeated submissions."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import secrets

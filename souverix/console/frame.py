@@ -1,7 +1,5 @@
 """The layout shared by all pages: the menu, style sheets and scripts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 STATIC = Path(__file__).parent / "static"

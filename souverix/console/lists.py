@@ -1,7 +1,5 @@
 """Pagination and CSV export for lists."""
 
-from __future__ import annotations
-
 import copy
 import csv
 import io

@@ -1,7 +1,5 @@
 """Live updates for open pages. Browsers poll every second, and a user's tabs with the same URL share one render."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

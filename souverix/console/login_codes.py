@@ -1,7 +1,5 @@
 """One-time codes that transfer a certificate-based sign-in from `souverixctl auth login` to the browser."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

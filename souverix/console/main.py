@@ -1,7 +1,5 @@
 """The `souverix-console` command, which serves a shared, multi-user console."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import tempfile

@@ -4,8 +4,6 @@ The menu always refers to the selected domain, which is the domain in the page's
 pages without one, such as nodes and forms, so that opening a node from a region's list keeps the region's menu.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

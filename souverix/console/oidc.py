@@ -3,8 +3,6 @@
 The console obtains the user's ID token and sends it to the controller, which verifies it independently.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import secrets

@@ -3,8 +3,6 @@
 Both rules are applied to the rendered HTML, so that individual templates cannot miss them.
 """
 
-from __future__ import annotations
-
 import re
 from urllib.parse import parse_qsl, urlencode, urlsplit
 

@@ -1,7 +1,5 @@
 """The ASGI application: routes, authentication and security headers."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from collections.abc import Awaitable, Callable

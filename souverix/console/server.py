@@ -1,7 +1,5 @@
 """Serves a shared console."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Sessions for a shared console. They are stored in memory, so a restart signs out all users."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

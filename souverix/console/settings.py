@@ -1,7 +1,5 @@
 """The configuration schema for a shared console. See `souverix.settings.declaration` for the conventions."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Authentication for a shared console, through an OIDC provider or with a user certificate."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from urllib.parse import parse_qsl, urlencode, urlsplit
 

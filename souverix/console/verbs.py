@@ -1,7 +1,5 @@
 """The souverixctl commands that start a single-user console or sign in to a shared console."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

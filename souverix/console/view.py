@@ -1,14 +1,10 @@
 """The interface between page loaders and the renderer."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from souverix.client import ApiError, AsyncClient, StatusCode
 from souverix.index_lag import track_index_lag
-
-T = TypeVar("T")
 
 #: Loads a page's data, given the API client, the path parameters and the query parameters. May raise `ClientError`.
 PageLoader = Callable[[AsyncClient, Mapping[str, str], Mapping[str, str]], Awaitable["PageView"]]
@@ -31,7 +27,7 @@ class PageView(NamedTuple):
     is_console_outdated: bool = False
 
 
-async def with_index_lag(loading: Awaitable[T]) -> T:
+async def with_index_lag[T](loading: Awaitable[T]) -> T:
     """Awaits a page loader or request handler. If it returns a view, sets the view's `pending_node_count`."""
     with track_index_lag() as lag:
         result = await loading
@@ -40,7 +36,7 @@ async def with_index_lag(loading: Awaitable[T]) -> T:
     return result
 
 
-async def ignore_invalid_argument(rpc: Awaitable[T]) -> T | None:
+async def ignore_invalid_argument[T](rpc: Awaitable[T]) -> T | None:
     """Awaits an RPC and returns its response, or None if it fails with INVALID_ARGUMENT."""
     try:
         return await rpc

@@ -1,7 +1,5 @@
 """The results of `doctor` checks, and their text and JSON formats."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass

@@ -1,7 +1,5 @@
 """Reads the tail of a log."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Options and output shared by the controller's and the agent's `doctor` and `support-bundle` commands."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Settings are filtered by an allowlist derived from their declarations, so a new 
 is declared public. Logs and messages are scrubbed of all known secrets and of anything that looks like a secret.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

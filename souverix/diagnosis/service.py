@@ -4,8 +4,6 @@ An administrator's shell can read every file and has different environment varia
 shell can still fail in the service.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pwd
@@ -108,7 +106,7 @@ def explain_unbindable(address: str) -> str:
         return ""
     try:
         targets = resolve(address).result()
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return f"failed to resolve {host}"
     for ip, _ in map(split_host_port, targets):
         family = socket.AF_INET6 if ":" in ip else socket.AF_INET
@@ -144,7 +142,7 @@ def _read_unit_properties(unit: str) -> dict[str, str]:
     command = ("systemctl", "show", "--property=LoadState,User,Environment", "--", unit)
     try:
         result = subprocess.run(command, capture_output=True, text=True, timeout=SYSTEMCTL_TIMEOUT_S, check=False)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return {}
     return dict(line.partition("=")[::2] for line in result.stdout.splitlines())
 

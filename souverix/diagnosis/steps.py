@@ -3,8 +3,6 @@
 The only RPC is the read-only WhoAmI, so the test does not disturb a running agent or controller.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 import time

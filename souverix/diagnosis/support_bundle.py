@@ -1,7 +1,5 @@
 """Writes a support bundle: a small diagnostic archive with secrets redacted. Logs are the only files it copies."""
 
-from __future__ import annotations
-
 import io
 import json
 import platform

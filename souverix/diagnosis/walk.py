@@ -1,7 +1,5 @@
 """Tests every route that the dialer would try to a controller or relay, and reports where each one fails."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace

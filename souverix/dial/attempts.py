@@ -1,7 +1,5 @@
 """I/O for a single connection attempt: resolving a name, opening a gRPC channel, or fetching a server certificate."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect
@@ -10,11 +8,10 @@ import socket
 import ssl
 import threading
 import time
-import traceback
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from datetime import UTC, datetime
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import grpc
 import grpc.aio
@@ -24,8 +21,6 @@ from souverix.dial.proxies import join_host_port, parse_ip, split_host_port
 from souverix.dial.routes import Route
 from souverix.dial.validity import find_validity_problem
 from souverix.dial.verifiers import ServerVerifier, TrustAnchor
-
-T = TypeVar("T")
 
 Options = Sequence[tuple[str, Any]]
 
@@ -346,8 +341,6 @@ def connect(route: Route, timeout_s: float) -> socket.socket:
         tunnel.connect()
     except (http.client.HTTPException, OSError) as error:
         tunnel.close()
-        # Python 3.11.2 does not close the proxy's response, which keeps the socket open while a frame refers to it.
-        traceback.clear_frames(error.__traceback__)
         if not isinstance(error, http.client.HTTPException):
             raise
         raise OSError("the proxy sent an invalid HTTP response") from error
@@ -361,11 +354,10 @@ def _fetch_chain(route: Route, sni: str | None, timeout_s: float) -> list[bytes]
     context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
     with connect(route, timeout_s) as tcp_socket, context.wrap_socket(tcp_socket, server_hostname=sni) as tls_socket:
-        # `SSLSocket` exposes this method only since Python 3.13.
-        chain = vars(tls_socket)["_sslobj"].get_unverified_chain()
+        chain = tls_socket.get_unverified_chain()
     if not chain:
         raise OSError("the server did not present a certificate")
-    return [ssl.PEM_cert_to_DER_cert(certificate.public_bytes()) for certificate in chain]
+    return chain
 
 
 def _explain_cause(cause: str) -> str:
@@ -382,7 +374,7 @@ def _explain_cause(cause: str) -> str:
     return f"the proxy returned status {status[1]}{advice.get(status[1], '')}"
 
 
-def _run_in_thread(work: Callable[[], T]) -> Future[T]:
+def _run_in_thread[T](work: Callable[[], T]) -> Future[T]:
     """Runs `work` in a dedicated daemon thread. Unlike a thread pool, this cannot delay other work or process exit."""
     future: Future[T] = Future()
     # Threads cannot be cancelled, so the future must always accept the result.

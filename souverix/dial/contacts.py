@@ -12,8 +12,6 @@ begins at 31 s, the probe at 32 s connects, and a new handshake replaces the old
 instead, the probe at 2 s would have connected immediately, and been closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

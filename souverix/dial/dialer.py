@@ -6,15 +6,13 @@
 If that replica is a standby, call `Dialer.record_rejection` so that the next connection tries another route.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self
 
 import grpc
 import grpc.aio
@@ -33,8 +31,6 @@ from souverix.dial.limits import CONNECT_TIMEOUT_S
 from souverix.dial.proxies import ProxyInvalid, find_proxy
 from souverix.dial.routes import ConnectionRace, Route, RouteHistory, is_usable_hint, routes_to
 from souverix.tasks import first_done
-
-T = TypeVar("T")
 
 #: Minimum and maximum interval in seconds at which a blocking dialer polls its attempts, because one thread cannot wait
 #: for several blocking channels. The interval is a tenth of the elapsed time.
@@ -205,7 +201,7 @@ class Dialer:
         """Records that an established link has closed. The next connection starts a new round."""
         self._history.record_disconnect(route)
 
-    async def call_with_failover(
+    async def call_with_failover[T](
         self, addresses: Sequence[str], tls: Tls | None, call: Callable[[Connection], Awaitable[T]]
     ) -> T:
         """Runs `call` against each server in turn until it succeeds. Raises the last `grpc.RpcError`."""
@@ -360,7 +356,7 @@ class Dialer:
         return lookup.result() if lookup.done() else ()
 
 
-def run_blocking(coroutine: Awaitable[T]) -> T:
+def run_blocking[T](coroutine: Awaitable[T]) -> T:
     """Runs a coroutine that never suspends, such as a method of a blocking `Dialer`.
 
     Raises `RuntimeError` if the coroutine suspends.

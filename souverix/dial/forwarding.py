@@ -4,8 +4,6 @@ gRPC can neither cancel a TCP connect nor adopt a connected socket, and does not
 Opening a channel only after a probe has succeeded would cost another round trip. Requires Linux.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -5,8 +5,6 @@ advertised address can probably reach the other replicas the same way. A client 
 NAT or load balancer keeps using that path, because its operator chose it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from souverix.dial.routes import Route, is_usable_hint

@@ -4,8 +4,6 @@ gRPC's defaults assume a fast link: a 20 s connect timeout, a 20 s TCP acknowled
 pings whose replies queue behind all data in flight.
 """
 
-from __future__ import annotations
-
 #: Timeout in seconds for the TCP, TLS and HTTP/2 handshakes. It is fixed because the link speed is not yet known.
 CONNECT_TIMEOUT_S = 120.0
 

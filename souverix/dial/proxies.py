@@ -1,7 +1,5 @@
 """Selects the HTTP proxy for an address, using the same environment variables as gRPC and curl."""
 
-from __future__ import annotations
-
 import base64
 import ipaddress
 from collections.abc import Mapping

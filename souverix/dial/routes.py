@@ -13,8 +13,6 @@ at 2 s. B connects and rejects the caller with a hint to C, so C is dialled imme
 round ends and the caller backs off.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

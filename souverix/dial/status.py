@@ -1,7 +1,5 @@
 """Extracts the error details from a failed RPC."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

@@ -4,8 +4,6 @@ The standalone client has no X.509 library, so the validity period is located by
 is used only in error messages.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 from datetime import UTC, datetime

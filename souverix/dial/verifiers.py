@@ -1,7 +1,5 @@
 """The interface through which a connection attempt learns which CA to trust."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Protocol
 

@@ -10,8 +10,6 @@ starts a new incarnation. Suppose that entries 1 to 7 of a stream have been expo
     histories share an incarnation. Again, the entries from 8 on may be lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ The CloudEvents SDK is not used for this, because version 2.2.0 encodes a deleti
 tombstone.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import uuid

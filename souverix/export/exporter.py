@@ -14,8 +14,6 @@ A heartbeat changes only while the feeds make progress, so an instance that has 
 Heartbeats only prevent two instances from fencing each other repeatedly. Correctness relies on Kafka's fencing alone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

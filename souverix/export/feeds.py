@@ -1,7 +1,5 @@
 """Feeds, each of which follows one watch and fills one topic."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -5,8 +5,6 @@ short ones, so that the process can stop promptly. The behaviour that the commen
 Kafka 4.4.0 and confluent-kafka 2.16.2.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
@@ -237,7 +235,7 @@ class ConfluentConnection:
                 if error.args[0].code() != KafkaError.TOPIC_ALREADY_EXISTS:
                     raise
 
-    async def _consume(self, topic: Topic, prefix: bytes) -> AsyncGenerator[tuple[str, bytes | None], None]:
+    async def _consume(self, topic: Topic, prefix: bytes) -> AsyncGenerator[tuple[str, bytes | None]]:
         name = self._names[topic]
         end_offsets = await self._fetch_end_offsets(topic)
         consumer = Consumer(

@@ -1,7 +1,5 @@
 """The `souverix-export` command."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

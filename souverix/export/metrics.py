@@ -1,7 +1,5 @@
 """The exporter's metrics."""
 
-from __future__ import annotations
-
 import math
 import time
 

@@ -1,7 +1,5 @@
 """Batches records and checkpoints into Kafka transactions."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

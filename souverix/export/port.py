@@ -1,7 +1,5 @@
 """The topics, and the operations that the exporter needs from Kafka. `kafka` contains the implementation."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """The exporter's configuration schema. See `souverix.settings.declaration` for the conventions."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from pathlib import Path

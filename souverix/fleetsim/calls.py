@@ -3,8 +3,6 @@
 Both transports use the real protocols.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter

@@ -3,8 +3,6 @@
 For tests and demos only: a real agent must never have access to a CA key.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from pathlib import Path
 

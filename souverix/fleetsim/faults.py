@@ -4,8 +4,6 @@ A node's profile is determined by the seed, the scenario and the node ID. Nodes 
 are identified by a label.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 from dataclasses import dataclass

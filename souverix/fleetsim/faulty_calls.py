@@ -3,8 +3,6 @@
 The wrapper is transparent to the agent and the controller.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

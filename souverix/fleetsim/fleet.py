@@ -1,7 +1,5 @@
 """A simulated fleet in one process. Its agents are real (protocol, backlog, ledger); hosts and faults are simulated."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import tempfile

@@ -1,7 +1,5 @@
 """Synthetic host data for a simulated node, generated deterministically from the seed and node ID."""
 
-from __future__ import annotations
-
 import random
 import time
 

@@ -1,7 +1,5 @@
 """The `souverix-fleetsim` command."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from dataclasses import replace

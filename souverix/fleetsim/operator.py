@@ -1,7 +1,5 @@
 """Registers simulated nodes and triggers their upgrades, using the public API like any other client."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 

@@ -4,8 +4,6 @@ The version is stored in a plain file so that it can be checked before anything 
 can modify it, and a rejected directory must remain unchanged.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from pathlib import Path
@@ -39,7 +37,7 @@ class DirectoryFormat:
         has_data = any((directory / name).exists() for name in self.data_files)
         try:
             version = _read_version(directory / FORMAT_FILE)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             if not has_data:
                 return
             problem = "was written by a pre-release build whose data this build cannot read"

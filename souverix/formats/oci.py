@@ -7,8 +7,6 @@ See the OCI Image Format Specification 1.1; Docker's schema 2 has the same struc
 Nodes also use this module, so it does no I/O and depends only on the standard library.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The protocol for joining a controller to its parent, over the network or with a request file and a response file."""
 
-from __future__ import annotations
-
 import base64
 from typing import IO, Any
 
@@ -52,7 +50,7 @@ def parse_grant(response: bytes) -> join_pb2.ChildGrant:
         if isinstance(key, ec.EllipticCurvePublicKey):
             key.verify(reply.signature, SIGNATURE_CONTEXT + reply.grant, _ALGORITHM)
             return grant
-    except (DecodeError, IndexError, TrustError, InvalidSignature):
+    except DecodeError, IndexError, TrustError, InvalidSignature:
         pass
     raise JoinRejected("the join response is corrupt or was not signed by the parent's CA")
 
@@ -84,6 +82,6 @@ def read_request(file: IO[str]) -> tuple[Token, JoinRequest]:
             request.ParseFromString(base64.b64decode(request_line))
             if request.token == token.secret:
                 return token, request
-    except (ValueError, DecodeError):
+    except ValueError, DecodeError:
         pass
     raise JoinRejected("invalid join request file; create one with `souverix-controller join --request-out`")

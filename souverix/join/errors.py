@@ -1,7 +1,5 @@
 """Join errors. Their messages are shown to the user verbatim."""
 
-from __future__ import annotations
-
 
 class JoinRejected(Exception):
     """The controller rejected the join or is not trusted. Retrying will not help; the message describes the fix."""

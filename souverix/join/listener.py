@@ -4,8 +4,6 @@ A token is sent only after the server has proved that it is the controller of th
 that chains to a root CA pinned by the operator, through CAs that are no older than the token.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque
@@ -13,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 import grpc
@@ -54,9 +52,6 @@ OPTIONS = (("grpc.max_receive_message_length", 256 * 1024), ("grpc.max_send_mess
 
 _RETRYABLE_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.RESOURCE_EXHAUSTED)
 """Status codes after which a retry, or another address, may help."""
-
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +119,7 @@ class IssuedChain:
     roots: tuple[x509.Certificate, ...]
 
 
-async def call_controller(
+async def call_controller[T](
     addresses: Sequence[str],
     domain: str | None,
     pinned_roots: PinnedRoots,
@@ -166,7 +161,9 @@ async def call_controller(
                 failure = error
 
 
-async def call_token_issuer(token: Token, call: Callable[[VerifiedController, Any], Awaitable[T]], wait_s: float) -> T:
+async def call_token_issuer[T](
+    token: Token, call: Callable[[VerifiedController, Any], Awaitable[T]], wait_s: float
+) -> T:
     """Like `call_controller`, but calls the controller that issued `token` and retries for `wait_s` seconds."""
     addresses, pinned_roots = token.details.enrollment_addresses, PinnedRoots.from_token(token)
     return await retry_until_available(
@@ -300,7 +297,7 @@ def format_rpc_error(error: grpc.aio.AioRpcError) -> str:
     return text
 
 
-async def retry_until_available(deadline_s: float, call: Callable[[], Awaitable[T]]) -> T:
+async def retry_until_available[T](deadline_s: float, call: Callable[[], Awaitable[T]]) -> T:
     """Retries `call` until a controller responds or the monotonic `deadline_s` passes.
 
     Prints each distinct failure cause to standard error once. Raises JoinRejected, JoinUnavailable.

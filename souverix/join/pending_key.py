@@ -1,7 +1,5 @@
 """The private key of a join in progress. It is stored before the request is sent, so that the join can be retried."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from souverix.trust.bounded_files import read_bounded

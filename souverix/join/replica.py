@@ -1,7 +1,5 @@
 """The protocol for joining a host to a controller as a new replica. The response is an encrypted backup."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, BinaryIO
 

@@ -1,7 +1,5 @@
 """Starts the systemd service after a successful join."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

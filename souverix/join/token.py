@@ -4,8 +4,6 @@ The controller checks the first three parts. DETAILS encodes the controller's ad
 and root CA fingerprint. It is unsigned, because an attacker who can modify a token could also replace the whole token.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 from dataclasses import dataclass, field

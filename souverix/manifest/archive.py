@@ -1,7 +1,5 @@
 """Reads the manifest and templates from a release archive without unpacking it."""
 
-from __future__ import annotations
-
 import lzma
 import tarfile
 import zlib

@@ -1,7 +1,5 @@
 """The release manifest schema, and the rules for merging release templates with policy templates."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Mapping, Sequence
@@ -119,4 +117,6 @@ def merge_templates(
 
 def _matches(path: str, pattern: str) -> bool:
     path_segments, pattern_segments = path.split("/"), pattern.split("/")
-    return len(path_segments) == len(pattern_segments) and all(map(fnmatchcase, path_segments, pattern_segments))
+    return len(path_segments) == len(pattern_segments) and all(
+        map(fnmatchcase, path_segments, pattern_segments, strict=True)
+    )

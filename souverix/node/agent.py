@@ -4,15 +4,13 @@ The agent executes the effects emitted by the link state machine. The protocol i
 `commands`, and reports in `reporter`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import zlib
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.clock import Clock, duration, timestamp
@@ -62,8 +60,6 @@ from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
 from souverix.trust.agent_proofs import SIGNED_KINDS, build_signed_frame_message
 from souverix.trust.files import Credentials
 from souverix.v1 import node_pb2, replica_pb2
-
-T = TypeVar("T")
 
 INSTANCE_ID_BYTES = 8
 """Number of random bytes in a instance ID, which distinguishes each start of a node's agent."""
@@ -436,7 +432,7 @@ class Agent:
         signed_frame = nodelink_pb2.SignedFrame(frame=frame_bytes, signature=signature, number=frame_number)
         return nodelink_pb2.ConnectRequest(signed=signed_frame)
 
-    def _try_write(self, write: Callable[[], T]) -> T | None:
+    def _try_write[T](self, write: Callable[[], T]) -> T | None:
         """Returns the result of `write`, or None if a disk write fails. The controller or agent retries later."""
         try:
             return write()

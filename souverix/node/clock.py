@@ -4,8 +4,6 @@ Other modules receive a Clock as an argument, so that tests can control time. In
 microseconds since the Unix epoch (`_us`) and durations are seconds (`_s`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The `souverix-node enroll` and `recover` commands, which obtain a certificate without starting the agent."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

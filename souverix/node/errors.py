@@ -3,8 +3,6 @@
 Messages are shown to the user verbatim, so they should state the cause and the fix.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 

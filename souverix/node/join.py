@@ -1,7 +1,5 @@
 """The `souverix-node join` command, which obtains a certificate, writes the configuration and starts the agent."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket
@@ -272,7 +270,7 @@ def _is_ca_rotated_out(credentials: Credentials, enrollment_addresses: Sequence[
     """
     try:
         return must_renew(credentials, asyncio.run(find_own_controller(enrollment_addresses, credentials)).bundle)
-    except (JoinRejected, JoinUnavailable):
+    except JoinRejected, JoinUnavailable:
         return False  # The agent reports connection problems when it starts.
 
 

@@ -1,7 +1,5 @@
 """Reports where the node certificate's private key is stored and whether it works, for `status` and `doctor`."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

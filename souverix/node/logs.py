@@ -3,8 +3,6 @@
 The format is `time level event key=value …`. Values are quoted if necessary.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

@@ -1,7 +1,5 @@
 """The `souverix-node` command line."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Runs the agent as a process: handles signals, opens the state directory, and starts the agent's tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -4,8 +4,6 @@ Without TLS, only loopback addresses are allowed, because anyone on the network 
 commands.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Reads and formats a state directory for `souverix-node status`. Safe to use while the agent is running."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from pathlib import Path

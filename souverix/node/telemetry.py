@@ -1,7 +1,5 @@
 """Agent and relay metrics, and telemetry startup. The metrics are listed in docs/reference/metrics.md."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from souverix.node.errors import SettingsInvalid

@@ -1,7 +1,5 @@
 """The agent's version and installation path."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -4,8 +4,6 @@ It is a separate process because it needs about as much memory as the base and p
 untrusted input. It writes the result to standard output and errors to standard error.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import signal
@@ -14,6 +12,9 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+
+# The parent process also imports this module, and does not need zstd.
+lazy from compression import zstd
 
 #: Maximum size of a payload or base for delta transfer.
 MAX_BYTES = 256 * 1024 * 1024
@@ -37,7 +38,7 @@ def create_delta(base: Path, payload: Path, write: Callable[[bytes], object]) ->
 
     Raises `ValueError` if a file is corrupt or there is not enough memory, or `OSError`.
     """
-    zstd, size_bytes, hasher = _import_zstd(), payload.stat().st_size, hashlib.sha256()
+    size_bytes, hasher = payload.stat().st_size, hashlib.sha256()
     parameter = zstd.CompressionParameter
     options = {parameter.window_log: _WINDOW_LOG, parameter.enable_long_distance_matching: 1}
     compressor = zstd.ZstdCompressor(options=options, zstd_dict=_load_base(base, size_bytes))
@@ -77,7 +78,6 @@ def apply_delta(base: Path, delta: Path, digest: str, size_bytes: int, write: Ca
 
 
 def _decompress(prefix: Any, delta: Path) -> Iterator[bytes]:
-    zstd = _import_zstd()
     options = {zstd.DecompressionParameter.window_log_max: _WINDOW_LOG}
     decompressor = zstd.ZstdDecompressor(prefix, options)
     with delta.open("rb") as file:
@@ -100,7 +100,7 @@ def _load_base(base: Path, size_bytes: int) -> Any:
     content = base.read_bytes()
     if hashlib.sha256(content).hexdigest() != base.name:
         raise ValueError("the delta base is corrupt")
-    return _import_zstd().ZstdDict(content, is_raw=True).as_prefix
+    return zstd.ZstdDict(content, is_raw=True).as_prefix
 
 
 def available_memory(proc: Path = Path("/proc"), cgroups: Path = _CGROUPS) -> Iterator[int]:
@@ -121,15 +121,6 @@ def available_memory(proc: Path = Path("/proc"), cgroups: Path = _CGROUPS) -> It
 
 def _read_fields(file: Path) -> dict[str, str]:
     return {name: value for name, value, *_ in map(str.split, file.read_text().splitlines())}
-
-
-def _import_zstd() -> Any:
-    """Imports zstd lazily, because the parent process also imports this module and does not need it."""
-    if sys.version_info >= (3, 14):
-        from compression import zstd
-    else:
-        from backports import zstd
-    return zstd
 
 
 def main(verb: str, base: str, file: str, digest: str = "", size_bytes: str = "") -> None:

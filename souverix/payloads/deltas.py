@@ -4,8 +4,6 @@ A delta is a payload with its own digest, so it is downloaded, cached and served
 each pair of base and target payload to its delta.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json
@@ -234,7 +232,7 @@ def _write_index(directory: Path, deltas: Sequence[Delta]) -> None:
 def _read_index(directory: Path) -> list[Delta]:
     try:
         deltas = [Delta(**entry) for entry in json.loads((directory / INDEX_FILE).read_bytes())]
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return []
     return [delta for delta in deltas if not delta.digest or is_digest(delta.digest)]
 

@@ -1,7 +1,5 @@
 """Downloads a payload from a controller or a relay, over gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence

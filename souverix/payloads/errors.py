@@ -1,7 +1,5 @@
 """Payload errors, grouped by how the caller can react. Each has a distinct gRPC status code."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import grpc

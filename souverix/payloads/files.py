@@ -7,8 +7,6 @@ verification fails and the payload is downloaded again.
 All methods block, so call them through `run_disk_io`. They raise `OSError` in addition to the documented errors.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import hashlib
@@ -19,7 +17,7 @@ from collections.abc import AsyncGenerator, Callable, Container, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple, TypeVar
+from typing import Any, BinaryIO, NamedTuple
 
 from souverix.files import sync_directory
 from souverix.formatting import quote_truncated
@@ -41,8 +39,6 @@ PARTIAL, CACHED, RETAINED = AREAS = ("arriving", "cached", "kept")
 #: A dedicated pool, so that large files do not delay event log commits. More threads would not speed up one disk.
 _THREADS = ThreadPoolExecutor(2, "payloads")
 
-T = TypeVar("T")
-
 
 class PayloadChunk(NamedTuple):
     """A chunk of a payload. Not a protobuf message, which would copy the data on every access."""
@@ -56,7 +52,7 @@ class PayloadChunk(NamedTuple):
 PayloadChunks = AsyncGenerator[PayloadChunk]
 
 
-async def run_disk_io(call: Callable[..., T], *arguments: Any) -> T:
+async def run_disk_io[T](call: Callable[..., T], *arguments: Any) -> T:
     """Runs a blocking function in a thread. Waits even if cancelled, because the caller may close the file next."""
     future = asyncio.get_running_loop().run_in_executor(_THREADS, call, *arguments)
     try:

@@ -1,7 +1,5 @@
 """Enforces uplink limits for payloads and tunnels. Usage persists across restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Rate, volume and time limits for a link. Free of I/O: the caller provides the time and does the waiting."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from datetime import UTC, datetime, time, timedelta

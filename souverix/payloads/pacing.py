@@ -9,8 +9,6 @@ Example: at 16 KiB/s with a round trip of 2 s, the window converges to 64 KiB. H
 queues for about 2 s. The algorithm is specific to Souverix.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing

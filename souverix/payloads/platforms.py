@@ -1,7 +1,5 @@
 """Platform names, and the platform list through which one signature covers a release's per-platform files."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

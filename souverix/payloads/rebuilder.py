@@ -1,7 +1,5 @@
 """Reconstructs a payload from a delta and a local base, falling back to a full download on failure."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

@@ -1,7 +1,5 @@
 """A pull-through payload cache. Concurrent readers share one download and are served while it is in progress."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

@@ -4,8 +4,6 @@ On disk, such a key is stored as a reference: its URI on the first line, followe
 reference does not access the token. All other operations block and can raise `KeyUnavailable`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

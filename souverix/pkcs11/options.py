@@ -1,7 +1,5 @@
 """Command-line helpers for PKCS#11 key URIs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

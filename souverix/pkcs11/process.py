@@ -3,8 +3,6 @@
 Requests and responses are JSON lines, exchanged over a socket that is the stdin of `souverix.pkcs11.worker`.
 """
 
-from __future__ import annotations
-
 import atexit
 import importlib.util
 import json

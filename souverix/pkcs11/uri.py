@@ -1,7 +1,5 @@
 """PKCS#11 key URIs (RFC 7512). Errors never quote the URI, because it could accidentally contain a PIN."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 from urllib.parse import quote, unquote_to_bytes

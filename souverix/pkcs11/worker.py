@@ -3,8 +3,6 @@
 The worker logs in once and exits with its parent. It never modifies or deletes a key.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

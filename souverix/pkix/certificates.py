@@ -1,7 +1,5 @@
 """The parser-independent view of a certificate that path validation works on."""
 
-from __future__ import annotations
-
 import enum
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Distinguished names, general names and name constraints (RFC 5280 sections 4.2.1.6, 4.2.1.10 and 7.1)."""
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Iterable

@@ -13,18 +13,14 @@ The rules are stricter than RFC 5280 section 6 in these ways:
 Revocation is left to the caller.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Sequence
 from datetime import datetime
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from cryptography.x509.oid import ExtendedKeyUsageOID, ExtensionOID
 
 from souverix.pkix.certificates import Certificate, CertificateError, Problem
 from souverix.pkix.names import GeneralName, NameForm
-
-C = TypeVar("C", bound=Certificate)
 
 #: Limits the product of a path's names and subtrees, which a hostile CA could raise to many millions.
 MAX_NAME_COMPARISONS: Final = 16_384
@@ -57,7 +53,9 @@ class Purpose(NamedTuple):
     is_covered_by: Callable[[str], bool]
 
 
-def extend_paths(trusted_paths: Iterable[tuple[C, ...]], candidates: Iterable[C]) -> list[tuple[C, ...]]:
+def extend_paths[C: Certificate](
+    trusted_paths: Iterable[tuple[C, ...]], candidates: Iterable[C]
+) -> list[tuple[C, ...]]:
     """Returns the trusted paths, plus the shortest correctly signed path of each candidate that descends from them.
 
     One path per candidate keeps the search quadratic. If a CA was renewed with the same key, its subordinate CAs use
@@ -73,7 +71,9 @@ def extend_paths(trusted_paths: Iterable[tuple[C, ...]], candidates: Iterable[C]
     return paths
 
 
-def build_paths(target: C, intermediates: Sequence[C], trusted_paths: Sequence[tuple[C, ...]]) -> list[tuple[C, ...]]:
+def build_paths[C: Certificate](
+    target: C, intermediates: Sequence[C], trusted_paths: Sequence[tuple[C, ...]]
+) -> list[tuple[C, ...]]:
     """Returns the correctly signed paths from `target` to a root, one for each direct issuer. Does not validate them.
 
     Args:
@@ -93,7 +93,7 @@ def build_paths(target: C, intermediates: Sequence[C], trusted_paths: Sequence[t
     return paths
 
 
-def explain_missing_path(
+def explain_missing_path[C: Certificate](
     certificate: C, intermediates: Iterable[C], paths: Iterable[tuple[C, ...]]
 ) -> CertificateError:
     """Follows issuer names from a certificate that descends from none of `paths`, and describes the broken link."""
@@ -111,7 +111,7 @@ def explain_missing_path(
     return CertificateError(message, Problem.BAD_SIGNATURE)
 
 
-def select_valid_path(
+def select_valid_path[C: Certificate](
     paths: Sequence[tuple[C, ...]], purpose: Purpose, now: datetime, vetted_cas: Container[C] = ()
 ) -> tuple[C, ...]:
     """Returns the first result of `build_paths` that passes `validate_path`, or raises the first path's error."""
@@ -126,7 +126,9 @@ def select_valid_path(
     raise errors[0]
 
 
-def validate_path(path: Sequence[C], purpose: Purpose, now: datetime, vetted_cas: Container[C] = ()) -> None:
+def validate_path[C: Certificate](
+    path: Sequence[C], purpose: Purpose, now: datetime, vetted_cas: Container[C] = ()
+) -> None:
     """Checks everything but the signatures of a path from a leaf to a root. Raises `CertificateError`.
 
     Args:
@@ -165,7 +167,7 @@ def check_validity(certificate: Certificate, now: datetime) -> None:
         )
 
 
-def _check_issuers(cas: Sequence[C], purpose: Purpose, now: datetime, vetted_cas: Container[C]) -> None:
+def _check_issuers[C: Certificate](cas: Sequence[C], purpose: Purpose, now: datetime, vetted_cas: Container[C]) -> None:
     for subordinate_count, ca in enumerate(cas):
         if not ca.can_issue:
             raise _build_not_a_ca_error(ca)

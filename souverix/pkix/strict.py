@@ -1,7 +1,5 @@
 """Adapts the certificates of `cryptography`, whose parser accepts only strict DER, for path validation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
@@ -74,7 +72,7 @@ def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> boo
     """Returns whether a certificate has the issuer's name and a valid signature by the issuer's key."""
     try:
         certificate.verify_directly_issued_by(issuer)
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+    except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm:
         return False
     return True
 
@@ -86,7 +84,7 @@ def _index_extensions(certificate: x509.Certificate) -> dict[type, Any]:
 def _is_signed_with_sha1(certificate: x509.Certificate) -> bool:
     try:
         return isinstance(certificate.signature_hash_algorithm, hashes.SHA1)
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         return False  # The signature will not verify.
 
 

@@ -1,7 +1,5 @@
 """Parses and validates HOST:PORT addresses and URLs."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Updater names and settings shared by desired states and release manifests (docs/use/applications.md)."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Final
 

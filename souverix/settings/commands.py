@@ -4,8 +4,6 @@ Strict commands reject conflicting values for an option. Deferred commands are i
 help, shell completion and small commands from loading the dependencies of other commands.
 """
 
-from __future__ import annotations
-
 from copy import copy
 from importlib import import_module
 

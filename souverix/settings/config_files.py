@@ -1,7 +1,5 @@
 """Definitions for templated configuration files that nodes need even without templates (docs/use/policies.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Annotated, Final
 

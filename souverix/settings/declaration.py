@@ -4,8 +4,6 @@ Each dataclass field declares a setting's type, rules and default, and its comme
 Numbers without an explicit rule must be finite and non-negative.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Mapping
@@ -15,11 +13,9 @@ from enum import StrEnum
 from functools import cache
 from pathlib import Path
 from types import NoneType
-from typing import Annotated, Any, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, NamedTuple, get_args, get_origin, get_type_hints
 
 from souverix.formatting import quote_truncated
-
-T = TypeVar("T")
 
 
 class Rule(NamedTuple):
@@ -86,7 +82,7 @@ def get_field_types(kind: type) -> Mapping[str, Any]:
 _get_cached_type_hints = cache(get_type_hints)
 
 
-def from_table(kind: type[T], table: Mapping[str, object], prefix: str = "") -> T:
+def from_table[T](kind: type[T], table: Mapping[str, object], prefix: str = "") -> T:
     """Validates a table and converts it to an instance of the dataclass `kind`.
 
     Raises `ValueError` with the name of the invalid setting, preceded by `prefix`.

@@ -1,7 +1,5 @@
 """Checks configured directories for overlap."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

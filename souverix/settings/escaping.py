@@ -1,7 +1,5 @@
 """The escapes of the templates' quoting filters. Secret masking uses them too, to recognize a quoted secret."""
 
-from __future__ import annotations
-
 import re
 
 

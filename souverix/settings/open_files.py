@@ -1,7 +1,5 @@
 """Raises the process's open file limit. Each connection uses a file descriptor, and the usual limit is 1,024."""
 
-from __future__ import annotations
-
 import resource
 
 #: File descriptors reserved for storage, peers and API clients.

@@ -1,7 +1,5 @@
 """Declares click options using the same syntax as their help output."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

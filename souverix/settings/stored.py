@@ -4,14 +4,10 @@ An unknown setting is a user's typo, but an unknown field in a stored record is 
 that its predecessor can safely ignore, unless it also increments the format version of the directory.
 """
 
-from __future__ import annotations
-
 from dataclasses import is_dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from souverix.settings.declaration import from_table, get_field_types, split_annotation
-
-T = TypeVar("T")
 
 
 def select_known_fields(kind: type, table: Any) -> dict[str, Any]:
@@ -24,7 +20,7 @@ def select_known_fields(kind: type, table: Any) -> dict[str, Any]:
     return {name: _prune(hint, table[name]) for name, hint in get_field_types(kind).items() if name in table}
 
 
-def from_stored_table(kind: type[T], table: Any, prefix: str = "") -> T:
+def from_stored_table[T](kind: type[T], table: Any, prefix: str = "") -> T:
     """Like `from_table`, but ignores unknown fields. Raises `ValueError`."""
     return from_table(kind, select_known_fields(kind, table), prefix)
 

@@ -3,8 +3,6 @@
 This module never reads the clock; callers pass the current time.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -93,7 +91,7 @@ def parse_windows(text: str) -> TimeWindows | None:
         return None
     try:
         zone = UTC if match[2] in (None, "UTC") else ZoneInfo(match[2])
-    except (ValueError, KeyError, OSError):  # Invalid or unknown time zone.
+    except ValueError, KeyError, OSError:  # Invalid or unknown time zone.
         return None
     windows = [_parse_window(part) for part in re.split(", ?", match[1])]
     valid_windows = tuple(window for window in windows if window is not None)

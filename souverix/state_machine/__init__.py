@@ -1,16 +1,11 @@
 """Types for defining state machines as transition tables. The reference documentation is generated from the tables."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum
-from typing import Generic, NamedTuple, TypeVar
-
-S = TypeVar("S", bound=Enum)
-T = TypeVar("T", bound=Enum)
+from typing import NamedTuple
 
 
-class Transition(NamedTuple, Generic[S]):
+class Transition[S: Enum](NamedTuple):
     """The result of a trigger in a given state."""
 
     to: S
@@ -21,4 +16,4 @@ class Transition(NamedTuple, Generic[S]):
 
 
 #: All transitions of one state machine.
-Transitions = Mapping[tuple[S, T], Transition[S]]
+type Transitions[S: Enum, T: Enum] = Mapping[tuple[S, T], Transition[S]]

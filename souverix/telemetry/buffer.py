@@ -5,8 +5,6 @@ before they reach the disk and a power failure loses only the last few seconds. 
 buffered in memory, because metrics matter most when the disk is full.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import threading

@@ -4,8 +4,6 @@ A context is represented as a `traceparent` header value, which is how RPCs, eve
 string means that there is no trace.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 Only this module and `otlp` import OpenTelemetry, and both are loaded only if telemetry is enabled.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack

@@ -6,8 +6,6 @@ headers and certificates. Because the transports are private APIs, the `otlp` ex
 library.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from http import HTTPStatus

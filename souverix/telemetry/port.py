@@ -3,8 +3,6 @@
 `exporting` contains the real implementation. Each binary defines its own metric catalogue.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Literal, NamedTuple, Protocol, Self
 

@@ -1,7 +1,5 @@
 """The HTTP server that Prometheus scrapes. It accepts connections only from loopback and the allowed networks."""
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 import threading

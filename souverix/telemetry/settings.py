@@ -1,7 +1,5 @@
 """Telemetry settings shared by all binaries."""
 
-from __future__ import annotations
-
 import ipaddress
 from dataclasses import dataclass
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Starts a process's telemetry. Imports OpenTelemetry only if telemetry is enabled."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from importlib import import_module

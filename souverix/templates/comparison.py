@@ -10,8 +10,6 @@ Each output line is a JSON list of the change's index, a node ID, and "RESTART",
 node ID stands for all nodes, even unlisted ones. Lines are flushed, so that they survive if the process is killed.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import sys

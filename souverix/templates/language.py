@@ -4,8 +4,6 @@ Any value can be a secret, and a template could leak it through an exception mes
 only from the template source and field names.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

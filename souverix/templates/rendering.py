@@ -1,7 +1,5 @@
 """Checks and renders templates in a short-lived `sandbox` subprocess, so that the caller never imports Jinja2."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

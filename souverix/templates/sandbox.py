@@ -1,7 +1,5 @@
 """The renderer subprocess: drops privileges, reads one JSON request and prints the response."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import math

@@ -5,8 +5,6 @@ changes. For example, with the template `{{ values.db.host }}`, a rotated `db.pa
 `{{ values.prefix[labels.site] }}`, all of `prefix` is read, so another site's prefix restarts nothing.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Collection, Iterator

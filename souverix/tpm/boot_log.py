@@ -14,8 +14,6 @@ omits a firmware measurement from PCR 0 still proves the Secure Boot state in PC
 The format is the crypto-agile log in section 10 of the TCG PC Client Platform Firmware Profile.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import struct

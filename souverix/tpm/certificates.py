@@ -4,8 +4,6 @@ Many manufacturers' certificates are not strict DER, so `cryptography` rejects t
 be corrected. This module reads their structure with asn1crypto, and leaves keys and signatures to `cryptography`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -54,7 +52,7 @@ class Signature:
                 key.verify(self.value, self.signed_data, ec.ECDSA(self.hash_algorithm))
             else:
                 return False
-        except (InvalidSignature, UnsupportedAlgorithm, ValueError):
+        except InvalidSignature, UnsupportedAlgorithm, ValueError:
             return False
         return True
 

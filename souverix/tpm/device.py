@@ -9,7 +9,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from cryptography.hazmat.primitives.asymmetric import ec
 
@@ -31,8 +31,6 @@ from souverix.tpm.structures import (
     pack_uint16,
 )
 from souverix.tpm.templates import ENDORSEMENT_HIERARCHY, ENDORSEMENT_PROFILES, PARENT, EndorsementProfile, key_template
-
-T = TypeVar("T")
 
 DEFAULT_PATH = Path("/dev/tpmrm0")
 # P-256 operations take about a second, but may have to wait for other processes.
@@ -90,7 +88,7 @@ class Tpm:
         self._calls: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
         self._calls_lock = threading.Lock()
 
-    def submit(self, function: Callable[[], T]) -> Future[T]:
+    def submit[T](self, function: Callable[[], T]) -> Future[T]:
         """Runs a function on the TPM's worker thread. If the queue is full, the future gets TpmUnavailableError."""
         future: Future[T] = Future()
         with self._calls_lock:
@@ -103,7 +101,7 @@ class Tpm:
             self._calls.append((future, function))
         return future
 
-    async def run(self, function: Callable[[], T]) -> T:
+    async def run[T](self, function: Callable[[], T]) -> T:
         """Runs a function on the TPM's worker thread and awaits the result."""
         return await asyncio.wrap_future(self.submit(function))
 

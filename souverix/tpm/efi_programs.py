@@ -3,8 +3,6 @@
 The digest is defined in "Windows Authenticode Portable Executable Signature Format", and excludes the signatures.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from itertools import takewhile
@@ -21,7 +19,7 @@ def authenticode_digest(image: bytes) -> bytes | None:
     """Returns the SHA-256 Authenticode digest of a PE/COFF file, or None if the file is invalid or truncated."""
     try:
         ranges = _hashed_ranges(image)
-    except (struct.error, KeyError):
+    except struct.error, KeyError:
         return None
     if not ranges or not all(start <= end <= len(image) for start, end in ranges):
         return None

@@ -6,8 +6,6 @@ untrusted input.
 Source: TCG EK Credential Profile for TPM 2.0.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from contextlib import suppress

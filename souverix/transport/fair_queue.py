@@ -1,10 +1,8 @@
 """Round-robin scheduling for streams that share a link, so that a busy stream cannot starve the others."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Iterator
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 
 class MultiplexedFrame(Protocol):
@@ -20,10 +18,7 @@ class MultiplexedFrame(Protocol):
         ...
 
 
-Frame = TypeVar("Frame", bound=MultiplexedFrame)
-
-
-class FairQueue(Generic[Frame]):
+class FairQueue[Frame: MultiplexedFrame]:
     """A frame queue that preserves the order within each stream. The caller must limit its length."""
 
     def __init__(self) -> None:

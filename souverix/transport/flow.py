@@ -12,18 +12,13 @@ announces the action's digest and the 64 KiB that it has. The sender resumes at 
 fragment to a command frame with the current fence.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from google.protobuf.message import DecodeError
 
 from souverix.transport.fragments import Fragment, Fragmenter, FragmentError, Reassembler
 from souverix.transport.path import MAX_SILENCE_S, PathEstimate, SendWindow
-
-Out = TypeVar("Out", bound=Any)
-In = TypeVar("In", bound=Any)
 
 #: The bulk content fields, for frame kinds whose other fields change when the frame is resent.
 BULK_FIELDS = {"command": ("action",), "attestation": ("registers", "boot_log")}
@@ -65,7 +60,7 @@ def build_resumption(reassembler: Reassembler) -> dict[str, Any]:
     return {"held": [{"digest": digest, "size_bytes": size} for digest, size in newest_entries]}
 
 
-class Flow(Generic[Out, In]):
+class Flow[Out: Any, In: Any]:
     """One end of a stream that sends frames of `frame_type`. Frames pass through unchanged until `start` is called.
 
     Callers may send small, urgent frames directly, bypassing flow control.
@@ -215,7 +210,7 @@ class Flow(Generic[Out, In]):
         frame.position, self._burst_bytes = window.sent_bytes, 0
 
 
-def _split_bulk(frame: Out) -> tuple[Out, bytes]:
+def _split_bulk[Out: Any](frame: Out) -> tuple[Out, bytes]:
     """Returns a copy of the frame without its bulk content, and the serialised bulk content."""
     kind = frame.WhichOneof("kind")
     final_frame = type(frame)()

@@ -5,8 +5,6 @@ progress. Fragments arrive individually and identify their message by digest. Af
 how much it has, and a sender with the same message, whether cached or rebuilt, resumes at that offset.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from typing import NamedTuple

@@ -9,8 +9,6 @@ the queueing delay of 3.2 s exceeds the allowed 1.2 s. The window shrinks to 20 
 product of 8 kB, plus 10 kB of queue.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 docs/design/node-protocol.md describes the formats.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple

@@ -4,8 +4,6 @@ gRPC offers neither revocation lists nor a verification callback, but accepts an
 anchor. A client therefore verifies a server's chain itself, and then gives gRPC only the CA of the server's domain.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass

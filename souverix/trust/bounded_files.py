@@ -1,7 +1,5 @@
 """Reads files with a size limit."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from souverix.trust.errors import FilesUnusable

@@ -4,8 +4,6 @@ A certificate signing request (CSR, PKCS #10) proves possession of the private k
 the CSR; the caller determines the certificate's identity and lifetime.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field

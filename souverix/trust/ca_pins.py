@@ -15,8 +15,6 @@ the site in its new domain rejects that certificate once the key is superseded t
 This module does not import `cryptography`, so that a command with a valid pin starts quickly.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections import Counter, defaultdict

@@ -4,8 +4,6 @@ A fingerprint covers the signature, and ECDSA signatures are malleable: if (r, s
 therefore give a certificate a second fingerprint without the CA's key. The canonical encoding has the lower s.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from cryptography import x509

@@ -3,8 +3,6 @@
 This module must not import protobuf, because processes with a small memory budget use it.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final
 

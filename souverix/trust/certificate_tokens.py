@@ -4,8 +4,6 @@ A token lets an application act on a user's behalf without access to the private
 valid in one domain. It is a JWT with a dedicated type, so that it cannot be mistaken for an OIDC token.
 """
 
-from __future__ import annotations
-
 import base64
 from datetime import datetime, timedelta
 from typing import Final
@@ -51,7 +49,7 @@ def extract_token_certificate(token: str) -> bytes | None:
     try:
         header = jwt.get_unverified_header(token)
         return base64.b64decode(header["x5c"][0]) if header.get("typ") == _TYPE else None
-    except (jwt.PyJWTError, ValueError, LookupError, TypeError, RecursionError):
+    except jwt.PyJWTError, ValueError, LookupError, TypeError, RecursionError:
         return None
 
 

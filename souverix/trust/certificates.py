@@ -10,13 +10,11 @@
 TLS also verifies the chain, but does not check which CA may issue which identity.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import TypeVar, cast
+from typing import cast
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -67,8 +65,6 @@ _REJECTIONS = {
     Problem.CONSTRAINT_VIOLATED: (Reason.OUT_OF_SCOPE, "{}"),
     Problem.WRONG_PURPOSE: (Reason.NOT_A_LEAF, "{}"),
 }
-
-_Extension = TypeVar("_Extension", bound=x509.ExtensionType)
 
 
 @dataclass(frozen=True, slots=True)
@@ -367,11 +363,13 @@ def _is_signed_by(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
 def _public_key(certificate: x509.Certificate) -> object:
     try:
         return certificate.public_key()
-    except (ValueError, UnsupportedAlgorithm):  # Invalid key or unknown curve.
+    except ValueError, UnsupportedAlgorithm:  # Invalid key or unknown curve.
         return None
 
 
-def get_extension(certificate: x509.Certificate, kind: type[_Extension]) -> _Extension | None:
+def get_extension[Extension: x509.ExtensionType](
+    certificate: x509.Certificate, kind: type[Extension]
+) -> Extension | None:
     """Returns a certificate's extension of the given type, or None."""
     try:
         return certificate.extensions.get_extension_for_class(kind).value

@@ -5,8 +5,6 @@ constraints ensure that only that domain's CA or an ancestor CA can issue a cert
 network address is therefore irrelevant to authentication, and may change.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable
 from dataclasses import dataclass, field

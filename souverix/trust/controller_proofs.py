@@ -5,8 +5,6 @@ each carry an ephemeral X25519 key, from which both sides derive the MAC key for
 docs/design/node-protocol.md describes the formats.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 

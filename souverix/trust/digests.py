@@ -3,8 +3,6 @@
 Helper processes import this module, so it depends only on the standard library.
 """
 
-from __future__ import annotations
-
 import re
 
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}")

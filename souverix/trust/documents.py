@@ -3,8 +3,6 @@
 Agents and controllers compare documents by the digest of their canonical JSON (RFC 8785, package `rfc8785`).
 """
 
-from __future__ import annotations
-
 import hashlib
 
 from google.protobuf.message import Message

@@ -1,7 +1,5 @@
 """Errors for certificates, keys, tokens and secrets."""
 
-from __future__ import annotations
-
 import enum
 
 

@@ -4,8 +4,6 @@ A key and its chain are stored in one file, so that they change atomically. Sepa
 supported. If only one of them has been replaced so far, the previous credentials stay in use until they match again.
 """
 
-from __future__ import annotations
-
 import re
 import stat
 from collections.abc import Callable, Iterable, Sequence
@@ -13,7 +11,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from cryptography import x509
 
@@ -55,7 +53,6 @@ ROOTS_FILE = "roots.pem"
 CA_KEY_FILE = "ca-key.pem"
 CA_FILE = "ca.pem"
 
-T = TypeVar("T")
 
 #: A function that loads a CA key, given the key file's contents, the passphrase and the certificate's public key.
 KeyReader = Callable[[bytes, bytes | None, object], TlsKey]
@@ -197,7 +194,7 @@ def parse_tpm_keys(path: Path, pem: bytes) -> NodeKeys | None:
         raise FilesUnusable(f"{path}: {error}") from error
 
 
-class Reloaded(Generic[T]):
+class Reloaded[T]:
     """Caches the result of `read` until one of `paths` changes. Raises `FilesUnusable` if the first read fails."""
 
     def __init__(self, read: Callable[[], T], *paths: Path) -> None:

@@ -10,8 +10,6 @@ A re-signed CA also names the other keys of its planned rotations, even rolled-b
 Clients then know that these keys belong to one controller, and compare the generations that they have issued.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from datetime import datetime

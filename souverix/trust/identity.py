@@ -5,8 +5,6 @@ An identity is a SPIFFE ID (spiffe.io, "The SPIFFE Identity and Verifiable Ident
 the widest scope in which the subject can have permissions.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ ECDSA P-256 is used for TLS and CAs, Ed25519 for signing events and files, and X
 not use Ed25519 because gRPC handshakes fail with Ed25519 leaf certificates.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -66,7 +64,7 @@ def is_signed_by_tls_key(key: object, message: bytes, signature: bytes) -> bool:
         return False
     try:
         key.verify(signature, message, ECDSA(hashes.SHA256()))
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True
 
@@ -78,7 +76,7 @@ class Ed25519Verifier:
         """Returns whether the signature is valid. Returns False for a malformed public key."""
         try:
             Ed25519PublicKey.from_public_bytes(public_key).verify(signature, message)
-        except (InvalidSignature, ValueError):
+        except InvalidSignature, ValueError:
             return False
         return True
 

@@ -18,8 +18,6 @@ A renewed certificate is backdated to the start of its predecessor's own lifetim
 ahead, it is thus still valid once the clock is corrected. Its own lifetime determines when it is next renewed.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 from datetime import UTC, datetime, timedelta

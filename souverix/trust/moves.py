@@ -8,8 +8,6 @@ A path is a list of domain IDs from the root, joined by "/". A machine accepts a
 path. Matching the domain ID alone would be unsafe, because any CA can create a subdomain with that ID.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime
 from typing import Final

@@ -5,8 +5,6 @@ provider name follows the last `@`, and contains neither `:` nor `@`. The part i
 unmodified, so that two users never map to the same principal.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -8,8 +8,6 @@ A normal renewal uses an empty nonce, because replaying it only yields a certifi
 not have. Recovering an expired certificate requires a nonce, to prove current possession of the old key.
 """
 
-from __future__ import annotations
-
 import hashlib
 from datetime import timedelta
 from typing import Final

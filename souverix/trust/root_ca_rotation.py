@@ -11,8 +11,6 @@ verifies R1's signature on R2 and R2's signature on R3, and then trusts R3. It d
 The format is specific to Souverix; the approach resembles root rotation in TUF.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 docs/design/node-protocol.md describes the formats.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import UTC, datetime

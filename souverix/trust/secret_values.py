@@ -8,8 +8,6 @@ A domain secret has the domain key's name, "DOMAIN/SALT/ID", instead of KEY_ID. 
 along with a copy that its controller has re-encrypted for the node's key.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -7,8 +7,6 @@ Each key is bound to one algorithm, which the token's header must match. This pr
 Unsigned tokens are rejected, as are HMAC tokens, because anyone who can verify those can also forge them.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import stat

@@ -4,8 +4,6 @@ The service manager does not restart a process that exits with a configuration e
 is booting must therefore be classified as transient: an unmounted file system, an unassigned address, an unset clock.
 """
 
-from __future__ import annotations
-
 import ssl
 
 from souverix.trust.errors import CertificateRejected, Reason

@@ -1,7 +1,5 @@
 """Attaches an agent, relay or controller to a tunnel, over a dedicated connection to its upstream hop."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence

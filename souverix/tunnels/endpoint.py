@@ -1,7 +1,5 @@
 """One end of a tunnel, on the node or the client. The ends use window-based flow control, as payload downloads do."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

@@ -1,7 +1,5 @@
 """The tunnel stream interface and its error type."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from grpc import StatusCode

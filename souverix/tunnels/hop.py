@@ -1,11 +1,9 @@
 """Forwards tunnel frames through a controller or relay, with minimal buffering."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc.aio
 from google.protobuf.message import DecodeError
@@ -16,13 +14,11 @@ from souverix.tasks import first_done
 from souverix.tunnels.frames import TunnelError, TunnelStream
 from souverix.v1.tunnel_pb2 import TunnelFrame
 
-T = TypeVar("T")
-
 #: Maximum number of tunnels per controller or relay. Each uses two connections and may buffer a full window.
 MAX_TUNNELS = 128
 
 
-async def read_first_request(requests: AsyncIterator[T]) -> T:
+async def read_first_request[T](requests: AsyncIterator[T]) -> T:
     """Returns an RPC's first request. Raises `TunnelError` if none arrives in time."""
     try:
         async with asyncio.timeout(STALL_TIMEOUT_S):
@@ -57,7 +53,7 @@ class ServedStream:
         """Ends `responses` after the queued frames."""
         self._outgoing_frames.put_nowait(None)
 
-    async def responses(self, response: Callable[..., T]) -> AsyncGenerator[T, None]:
+    async def responses[T](self, response: Callable[..., T]) -> AsyncGenerator[T]:
         """Yields the queued frames, wrapped in the `response` message type."""
         try:
             while (frame := await self._outgoing_frames.get()) is not None:

@@ -1,7 +1,5 @@
 """Archiving is transparent to log readers on every backend, even if the process crashes at any step."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import shutil

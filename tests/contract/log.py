@@ -1,7 +1,5 @@
 """Conformance tests that run against every log backend."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 

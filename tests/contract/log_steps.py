@@ -1,7 +1,5 @@
 """Appends to a log, reads it and follows it."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 

@@ -1,7 +1,5 @@
 """Conformance tests for the small records that a leader persists for its successors."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.eventlog.errors import Fenced

@@ -1,7 +1,5 @@
 """Behaviour of running replicas when their log backend is restored from a snapshot."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
@@ -89,7 +87,7 @@ class RunningReplica:
             await self.replica.journal().submit(
                 lambda p: p.write("zone", f"policies/{policy}", POLICY, body, principal="user:a")
             )
-        except (JournalError, LogUnavailable):
+        except JournalError, LogUnavailable:
             return False
         return True
 

@@ -1,7 +1,5 @@
 """The whole log contract, with its fixtures."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

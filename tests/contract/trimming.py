@@ -1,7 +1,5 @@
 """Conformance tests for trimming old commits, run against every log backend."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

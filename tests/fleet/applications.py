@@ -4,8 +4,6 @@ The updater service's state machine is the real one, and runs as a task beside t
 simulated, because fleet tests start no processes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 from collections.abc import Callable, Mapping

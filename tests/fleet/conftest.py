@@ -1,7 +1,5 @@
 """Fleet tests run real controllers, agents and command lines in one process, on the virtual clock."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Requests pages from the web console without a socket."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Runs a Kafka exporter in a fleet."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

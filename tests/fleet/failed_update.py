@@ -1,7 +1,5 @@
 """A node whose update was rolled back."""
 
-from __future__ import annotations
-
 import time
 from unittest.mock import patch
 

@@ -8,8 +8,6 @@ fleet.advance(seconds=30)
 assert "sip" in fleet.root.ctl("get", "policies", "zone").out
 """
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import shutil

@@ -4,8 +4,6 @@ The measurement follows references instead of asking the allocator, so it exclud
 spare capacity of containers. It cannot see inside native libraries such as SQLite.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

@@ -1,7 +1,5 @@
 """Reads the configuration that an agent has delivered to its node."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Destroys a controller's host, and rebuilds the controller from its parent."""
 
-from __future__ import annotations
-
 import shutil
 
 from tests.fleet.fleet import Controller, Fleet

@@ -1,7 +1,5 @@
 """Writes sample data through the API, and inspects how far it has replicated. Policies are named `DOMAIN/ID`."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Iterator

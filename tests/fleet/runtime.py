@@ -4,8 +4,6 @@ Daemons are tasks on one event loop. Command lines run in the test's thread. The
 in a gRPC call, in `time.sleep`, in `asyncio.run` or in `Fleet.advance`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -9,8 +9,6 @@ fleet tests start no processes.
     assert [run.ending for run in scripts.runs] == [Ending.EXITED]
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Mapping

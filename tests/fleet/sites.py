@@ -4,8 +4,6 @@ Controllers, agents, the CLI and the updater service's state machine are real. O
 `before_change` hook are simulated, because fleet tests start no processes.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads the initial contents of a watch."""
 
-from __future__ import annotations
-
 from itertools import takewhile
 from typing import Any
 

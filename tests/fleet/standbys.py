@@ -4,8 +4,6 @@ Both replicas open the same SQLite log, whose file lock elects the leader as an 
 address is a virtual IP address, which moves to the new leader.
 """
 
-from __future__ import annotations
-
 import shutil
 import tomllib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Exporting, downloading, uploading, reviewing and importing bundles in the console."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A domain's administrator reads and controls the rollouts that it inherits, and learns nothing about siblings."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A site that lets no media out still receives successive releases and their payloads."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

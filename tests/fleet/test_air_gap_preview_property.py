@@ -4,8 +4,6 @@ The oracle shares no logic with the preview. It compares the list methods before
 nodes' daemons, and remembers who made each edit. Use `--seeds` and `--first-seed` to run more histories.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Callable

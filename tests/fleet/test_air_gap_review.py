@@ -1,7 +1,5 @@
 """The operator of an air-gapped site sees what a bundle will change before importing it, and can hold it back."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import os

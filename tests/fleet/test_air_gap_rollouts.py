@@ -1,7 +1,5 @@
 """An air-gapped site needs one bundle for a release, runs the rollout on its own, and holds up no connected node."""
 
-from __future__ import annotations
-
 import base64
 import re
 from random import Random

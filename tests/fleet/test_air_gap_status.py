@@ -1,7 +1,5 @@
 """An air gap is shown as normal operation until its sync is overdue, and its last known values are labelled."""
 
-from __future__ import annotations
-
 import re
 import time
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """`diff` and `apply` read and write many nodes with few RPCs, and treat each node as if it were alone."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from functools import partialmethod

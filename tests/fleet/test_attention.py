@@ -1,7 +1,5 @@
 """Attention items have the same ID at every level, can be acknowledged upstream, and clear when resolved."""
 
-from __future__ import annotations
-
 import json
 
 from souverix.cli.exit_codes import ExitCode

@@ -1,7 +1,5 @@
 """An attestation policy at the root applies to the nodes of a zone."""
 
-from __future__ import annotations
-
 from souverix.cli.exit_codes import ExitCode
 from tests.fleet.fleet import Fleet
 

@@ -1,7 +1,5 @@
 """An auditor reads the complete audit history of its own domains, and of no others."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import grpc

@@ -1,7 +1,5 @@
 """A zone's master-of-record moves to its region and back, as planned or by force during a partition."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any
 

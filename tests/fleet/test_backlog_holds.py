@@ -1,7 +1,5 @@
 """Nodes do not act on a change that the rest of a bundle or of a sync backlog withdraws."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import Any

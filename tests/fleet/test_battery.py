@@ -1,7 +1,5 @@
 """The battery charge that an agent reports reaches filters, tables, attention items and rollouts."""
 
-from __future__ import annotations
-
 import csv
 
 from tests.fleet.fleet import Fleet

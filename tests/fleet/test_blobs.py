@@ -1,7 +1,5 @@
 """Blobs, such as a node's package list, follow the events that reference them up the tree."""
 
-from __future__ import annotations
-
 import json
 from importlib import metadata
 from typing import Any

@@ -1,7 +1,5 @@
 """Air-gapped sync continues when signing keys change, and stops for revoked keys."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

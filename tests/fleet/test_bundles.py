@@ -1,7 +1,5 @@
 """An air-gapped zone exchanges everything with its parent through signed files."""
 
-from __future__ import annotations
-
 import random
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Both domain CAs and the root CA are replaced with the documented commands while writes continue."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from souverix.trust.files import TrustFiles, read_roots

@@ -1,7 +1,5 @@
 """Renewals and expiry alerts follow the configured certificate lifetime, however short it is."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from datetime import UTC, datetime
 

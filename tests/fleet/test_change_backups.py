@@ -1,7 +1,5 @@
 """Membership changes and revocations trigger backups between the scheduled ones."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """Each `souverixctl` verb has the output and exit code documented in docs/use/cli.md."""
 
-from __future__ import annotations
-
 import json
 import random
 import time

@@ -1,7 +1,5 @@
 """The Python client keeps its certificate valid, and its watches outlive the certificate that opened them."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

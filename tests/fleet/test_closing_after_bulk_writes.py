@@ -1,7 +1,5 @@
 """A controller delivers its batched bulk writes before it deliberately closes the link to its parent."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

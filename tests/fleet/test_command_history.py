@@ -1,7 +1,5 @@
 """Finished commands must not slow down a controller's start or its reads."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """A program or an operator sends a command to several nodes, and reads the results as they arrive."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator

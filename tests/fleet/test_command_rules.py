@@ -1,7 +1,5 @@
 """Commands start in order and only while they are wanted, and their states say what happened."""
 
-from __future__ import annotations
-
 import shutil
 from itertools import pairwise
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Commands travel down the tree to real agents, subject to RBAC and partitions."""
 
-from __future__ import annotations
-
 import pytest
 
 from souverix.v1.command_pb2 import DELIVERY_STATE_SUCCEEDED, ListDeliveriesRequest

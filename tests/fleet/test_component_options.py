@@ -1,7 +1,5 @@
 """The CLI options that set the versions and configurations of components."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from souverix.cli.exit_codes import ExitCode

@@ -1,7 +1,5 @@
 """A controller renews its configured certificate, unless the key is in a separate file."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

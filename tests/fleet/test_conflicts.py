@@ -1,7 +1,5 @@
 """Conflicts show what each side changed, can be merged, and are never closed silently."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A node's connectivity mode distinguishes outages from clean shutdowns."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

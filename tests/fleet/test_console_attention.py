@@ -1,7 +1,5 @@
 """The console shows one row for each kind of attention item."""
 
-from __future__ import annotations
-
 import html
 import re
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """The console shows a partition as a state, on both sides, from its start to the end of the replay."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime
 from itertools import groupby

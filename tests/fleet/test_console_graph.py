@@ -1,7 +1,5 @@
 """The fleet state graph on the overview page."""
 
-from __future__ import annotations
-
 import html
 import re
 

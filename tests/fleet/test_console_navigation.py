@@ -1,7 +1,5 @@
 """The console's domain picker, breadcrumb and menu, and the hints that guide a new user."""
 
-from __future__ import annotations
-
 import re
 
 import httpx

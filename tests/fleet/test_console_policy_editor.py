@@ -1,7 +1,5 @@
 """The policy editor writes only its own policy, and never loses the user's edits or a concurrent edit."""
 
-from __future__ import annotations
-
 import html
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Following and controlling the rollouts of policies and jobs in the console."""
 
-from __future__ import annotations
-
 import html
 import re
 

@@ -1,7 +1,5 @@
 """The console builds its script forms from the nodes' catalogues, and shows the results."""
 
-from __future__ import annotations
-
 import html
 
 import pytest

@@ -1,7 +1,5 @@
 """`config set-context --domain` derives a controller's server name through an existing context."""
 
-from __future__ import annotations
-
 from souverix.cli.exit_codes import ExitCode
 from tests.fleet.fleet import ADMIN, Fleet
 

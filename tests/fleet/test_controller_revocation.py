@@ -1,7 +1,5 @@
 """A revocation voids only what the operator asked for, even at a restored controller, and reports what it voids."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

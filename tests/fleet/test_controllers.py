@@ -1,7 +1,5 @@
 """`souverixctl get controllers` shows only what the controller knows and the user may read."""
 
-from __future__ import annotations
-
 import re
 from unittest.mock import ANY
 

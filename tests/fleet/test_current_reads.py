@@ -1,7 +1,5 @@
 """`--current` on both sides of a partition."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from grpc import RpcError, StatusCode

@@ -1,7 +1,5 @@
 """A domain is declared, with its policies, nodes and subdomains, before its controller joins."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import grpc

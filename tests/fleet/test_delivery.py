@@ -1,7 +1,5 @@
 """Edits of policies and node overrides are delivered, and drift correction governs only repairs."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """A user of one domain cannot bypass an upstream approval, or learn of the policies and jobs of other domains."""
 
-from __future__ import annotations
-
 import pytest
 from grpc import RpcError, StatusCode
 

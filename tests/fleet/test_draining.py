@@ -1,7 +1,5 @@
 """A node that waits for its calls to end has neither started nor failed its update."""
 
-from __future__ import annotations
-
 import time
 from itertools import groupby
 

@@ -1,7 +1,5 @@
 """Drift is visible at every level, can be waived, and clears when the node applies its desired state."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime, timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """A zone enrolls nodes, and renews and recovers their certificates, while its parent is down."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Operators read the event log of a federation, within their permissions and without seeing credentials."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """LIVE and "current" need evidence from the node or controller that they describe, and carry its age."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import time

@@ -1,7 +1,5 @@
 """The Kafka exporter mirrors what the API lists, and publishes each audit entry once, whatever fails."""
 
-from __future__ import annotations
-
 import json
 import random
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Writes replicate across three levels, and every rejection states its reason."""
 
-from __future__ import annotations
-
 import pytest
 from grpc import StatusCode
 

@@ -1,7 +1,5 @@
 """One directory declares a federation: `apply` creates it, the controllers join, and `diff` shows that it matches."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The fleet as files: one federation applies what another has exported."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`souverix-fleetsim` against a controller: direct streams and relays, outages, upgrades and protocol violations."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from unittest import mock
 

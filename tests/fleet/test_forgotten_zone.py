@@ -1,7 +1,5 @@
 """A parent is restored from a backup that was taken before one of its children joined."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A write that is forwarded upstream sees the earlier writes that the links are still batching."""
 
-from __future__ import annotations
-
 import pytest
 
 from federation.sync.pacing import BURST

@@ -1,7 +1,5 @@
 """A zone keeps its nodes' gauges, and sends them upstream once per interval or when they matter."""
 
-from __future__ import annotations
-
 import csv
 import re
 import time

@@ -1,7 +1,5 @@
 """An unattended pipeline does not cancel an operator's decision, and fails when the rollout fails."""
 
-from __future__ import annotations
-
 import base64
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The generic `souverixctl` verbs: kubectl habits, edit, label, wait, and the confirmation of large changes."""
 
-from __future__ import annotations
-
 import re
 import tempfile
 from collections.abc import Callable

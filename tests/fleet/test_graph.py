@@ -1,7 +1,5 @@
 """Graph edges replicate between levels, and their health follows the nodes and the links between controllers."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

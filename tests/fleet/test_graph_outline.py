@@ -1,7 +1,5 @@
 """The graph's outline agrees with the rest of the API, and follows partitions at once."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

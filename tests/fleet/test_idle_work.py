@@ -3,8 +3,6 @@
 Work is measured in executed lines of Python, which does not depend on the speed of the machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

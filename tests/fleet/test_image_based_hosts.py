@@ -1,7 +1,5 @@
 """Users can see a host's booted image, and why its packages are unknown."""
 
-from __future__ import annotations
-
 import pytest
 
 from souverix.fleetsim.host import SyntheticHost

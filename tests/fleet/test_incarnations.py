@@ -1,7 +1,5 @@
 """A restored or rolled-back controller moves above every incarnation and fence that it has forgotten."""
 
-from __future__ import annotations
-
 import pytest
 
 from federation.events.codec import stream_to_message

@@ -1,7 +1,5 @@
 """Nodes that connect only at intervals, through a relay."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 from souverix.cli.exit_codes import ExitCode

@@ -1,7 +1,5 @@
 """`souverix-controller issue-user` issues a certificate on the controller's host, without a token."""
 
-from __future__ import annotations
-
 import shutil
 
 from controller.config.referenced_files import KEY_DIRECTORY

@@ -1,7 +1,5 @@
 """`init` and `join` protect their keys, overwrite nothing, and can be repeated after a failure."""
 
-from __future__ import annotations
-
 import shutil
 import stat
 from pathlib import Path

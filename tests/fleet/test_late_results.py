@@ -1,7 +1,5 @@
 """A command that outlasts a restart, a restore or its timeout ends with its true result at every level."""
 
-from __future__ import annotations
-
 import pytest
 
 from souverix.cli.exit_codes import ExitCode

@@ -1,7 +1,5 @@
 """A node's lifecycle, from enrollment to an emergency wipe."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from souverix.cli.exit_codes import ExitCode

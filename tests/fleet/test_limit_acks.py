@@ -1,7 +1,5 @@
 """A zone's acknowledgement of value limits catches up after every disruption, so that no node stays unknown."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Controllers converge although a restore or revocation has removed a record that other events depend on."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.nodelink.stray_agents import GRACE_PERIOD_S, RETENTION_S

@@ -1,7 +1,5 @@
 """`apply` keeps manual changes, for every kind of resource that files can declare."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

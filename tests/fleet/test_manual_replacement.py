@@ -1,7 +1,5 @@
 """A controller that never runs `join`, as in Helm, is replaced with `register-child --replace`."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """A zone moves to another region, and its nodes follow."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest import mock

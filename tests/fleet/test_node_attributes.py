@@ -1,7 +1,5 @@
 """Attributes that select policies come from a join token, an enrollment list or an operator, never from the machine."""
 
-from __future__ import annotations
-
 import grpc
 import pytest
 

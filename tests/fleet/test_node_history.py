@@ -1,7 +1,5 @@
 """The CLI and the console show the same node history, including the phases that follow from updates."""
 
-from __future__ import annotations
-
 import re
 import time
 from unittest.mock import patch

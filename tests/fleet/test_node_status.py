@@ -1,7 +1,5 @@
 """The API, CLI, console, metrics and export agree on a node's status, and none shows an old value as current."""
 
-from __future__ import annotations
-
 import csv
 import re
 import time

@@ -1,7 +1,5 @@
 """`describe node` starts with a summary that fits one screen."""
 
-from __future__ import annotations
-
 from souverix.cli.commands.fleet.nodes import format_health
 from souverix.v1.node_pb2 import Node
 from tests.fleet.fleet import Fleet

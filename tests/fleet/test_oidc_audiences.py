@@ -1,7 +1,5 @@
 """Tests the warning about controllers that accept each other's OIDC tokens."""
 
-from __future__ import annotations
-
 from tests.fleet.fleet import LOOPBACK, RECONNECT_TIME_S, Controller, Fleet
 from tests.support.fakes.memory_channel import PORTS
 from tests.support.fakes.tokens import ISSUER, PROVIDER, Provider

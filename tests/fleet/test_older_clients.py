@@ -1,7 +1,5 @@
 """Clients and agents neither ignore nor erase the fields that a newer release has written."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import deepcopy
 from pathlib import Path

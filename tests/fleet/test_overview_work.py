@@ -1,7 +1,5 @@
 """Guards against an overview that reads every zone. `growth overview` measures the resulting time."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """A node that gets only part of a change never clears it for other nodes."""
 
-from __future__ import annotations
-
 from tests.fleet.sites import Sites
 
 LAB_FIRST = {"waves": [{"nodeFilter": 'labels.stage = "lab"'}], "soakTime": "10s"}

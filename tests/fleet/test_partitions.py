@@ -1,7 +1,5 @@
 """Both sides of a partition keep working, converge afterwards, and report what happened in between."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Point-in-time queries return a controller's historical state."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime
 from typing import Any

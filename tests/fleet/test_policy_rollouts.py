@@ -1,7 +1,5 @@
 """Policies decide what nodes run, and rollouts only decide when. These tests edit one file and apply it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Every view of the fleet accepts the same filters."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 from tests.fleet.fleet import Fleet

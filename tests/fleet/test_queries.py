@@ -1,7 +1,5 @@
 """Filters, summaries, history and explanations of what agents report."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import grpc

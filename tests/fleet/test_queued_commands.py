@@ -1,7 +1,5 @@
 """A queued command or job does not outlive its reason, and a blank selection never widens its targets."""
 
-from __future__ import annotations
-
 import grpc
 import pytest
 

@@ -1,7 +1,5 @@
 """A replica that restarts within its process must not keep its previous state in memory."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 

@@ -1,7 +1,5 @@
 """A restored parent extends no trust until its parent or an administrator has confirmed the membership."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable

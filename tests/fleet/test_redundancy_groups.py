@@ -1,7 +1,5 @@
 """The product never takes down the last running member of an active/standby pair."""
 
-from __future__ import annotations
-
 import json
 import time
 

@@ -1,7 +1,5 @@
 """A relay forwards the streams of its nodes, and buffers their reports while the controller is unreachable."""
 
-from __future__ import annotations
-
 import pytest
 
 from souverix.v1 import node_pb2

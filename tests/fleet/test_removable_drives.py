@@ -1,7 +1,5 @@
 """Commands write their files to FAT32 and exFAT drives, and check a drive before they change anything."""
 
-from __future__ import annotations
-
 import errno
 import re
 from pathlib import Path

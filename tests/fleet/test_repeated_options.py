@@ -1,7 +1,5 @@
 """`souverixctl` either uses every value of a repeated option, or rejects the command."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from souverix.cli.exit_codes import ExitCode

@@ -1,7 +1,5 @@
 """A zone that has lost its host and its backups is rebuilt from its parent, under its old name."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from datetime import UTC, datetime

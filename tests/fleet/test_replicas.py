@@ -1,7 +1,5 @@
 """Replica status in the CLI and the console, and finding the leader. Failures need etcd: see the process tests."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

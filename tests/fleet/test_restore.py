@@ -1,7 +1,5 @@
 """A controller is restored from a backup or a disk snapshot, and recovers its later writes from its peers."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

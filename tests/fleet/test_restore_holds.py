@@ -1,7 +1,5 @@
 """A controller that has lost writes does not undo them on its nodes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Data that a restore cannot recover is reported, and each report can be cleared."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections import Counter

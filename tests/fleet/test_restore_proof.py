@@ -1,7 +1,5 @@
 """Tests that an administrator who was revoked after a backup cannot use its restore to regain access."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

@@ -1,7 +1,5 @@
 """A restored parent recovers retirements and revocations from any honest peer, and siblings cannot read them."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

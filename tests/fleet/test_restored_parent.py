@@ -1,7 +1,5 @@
 """A parent recovers events from its children after a lost key change, a log rollback or a second restore."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Resume tokens survive a restart, and never survive a restore."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import grpc

@@ -1,7 +1,5 @@
 """Only the controller that manages a node's rollouts reassigns the node after a retag."""
 
-from __future__ import annotations
-
 import pytest
 
 from souverix.v1 import domain_pb2

@@ -4,8 +4,6 @@ A fixed fleet repeats one round of reports, commands, label changes and reconnec
 N, 2N, 3N and 4N rounds, in the leaders and standbys of a root and a zone.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from functools import partial

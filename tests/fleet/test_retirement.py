@@ -1,7 +1,5 @@
 """A zone is retired while its controller is running."""
 
-from __future__ import annotations
-
 from tests.fleet.fleet import Fleet
 
 

@@ -1,7 +1,5 @@
 """Nodes that reconnect: with a backlog, a tampered backlog, a cloned disk, a lost key or a wrong clock."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """Revisions and pins survive restores, transfers, air gaps, conflicts, key rotation and new approval requirements."""
 
-from __future__ import annotations
-
 import pytest
 
 from federation.events.aspects import NODE_SPEC

@@ -1,7 +1,5 @@
 """An exception lets one policy or job pass a freeze or maintenance window until it expires."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.fleet.fleet import RECONNECT_TIME_S, Fleet

@@ -1,7 +1,5 @@
 """The federation's Ed25519 root key is rotated while its controllers are running."""
 
-from __future__ import annotations
-
 import base64
 from pathlib import Path
 from typing import NamedTuple

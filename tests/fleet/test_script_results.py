@@ -1,7 +1,5 @@
 """The controller's side of scripts: catalogues, read-only commands, result limits, and access to output."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """A node validates a script's parameters, runs it, and reports a typed result without secrets."""
 
-from __future__ import annotations
-
 from souverix.v1 import command_pb2
 from tests.fleet.fleet import Fleet
 from tests.fleet.scripts import Behaviour, Ending, SimulatedScripts

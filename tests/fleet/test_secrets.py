@@ -1,7 +1,5 @@
 """Secrets reach the nodes that they are meant for, and appear in no log, bundle, backup or output."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """A running controller's signing key is changed, or revoked after a compromise."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

@@ -1,7 +1,5 @@
 """The CLI and the console show the age of a site that is on schedule, and warn only about the other sites."""
 
-from __future__ import annotations
-
 import re
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """Changes that arrive while a node soaks an update, and components that roll back together."""
 
-from __future__ import annotations
-
 import pytest
 
 from souverix.v1 import drift_pb2

@@ -1,7 +1,5 @@
 """Verification summaries follow the change and revocation of their signer's key."""
 
-from __future__ import annotations
-
 import pytest
 from securesystemslib.signer._crypto_signer import CryptoSigner
 

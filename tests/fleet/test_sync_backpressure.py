@@ -1,7 +1,5 @@
 """A parent accepts its children's events no faster than it can write them to its state store."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The sync mode decides when a zone connects to its parent."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """A daemon exits when a critical task fails, so that its service manager restarts it."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -1,7 +1,5 @@
 """A stolen controller cannot claim future events or key generations, or alter pruned history."""
 
-from __future__ import annotations
-
 from functools import partial
 from unittest import mock
 

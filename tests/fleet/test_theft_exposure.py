@@ -1,7 +1,5 @@
 """A revocation reports what the stolen disk exposed, until the secrets are changed."""
 
-from __future__ import annotations
-
 import sys
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """Runs the guide's procedures for a stolen zone, region and root, while the thief's copy keeps running."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """One revocation covers every credential of a stolen host, and lists what other controllers signed for it."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.fleet.trust import read_domain_trust, trust_key

@@ -1,7 +1,5 @@
 """The offline keys replace a stolen root controller, whatever the thief has told its children."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from datetime import UTC, datetime
 from pathlib import Path

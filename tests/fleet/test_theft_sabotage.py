@@ -1,7 +1,5 @@
 """A stolen parent cannot prepare its children so that they fail to follow its replacement."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from datetime import UTC, datetime
 from unittest import mock

@@ -1,7 +1,5 @@
 """A node's trust score at the root follows hardware changes, partitions and revocations two levels downstream."""
 
-from __future__ import annotations
-
 import csv
 import re
 from datetime import UTC, datetime

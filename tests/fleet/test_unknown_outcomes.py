@@ -1,7 +1,5 @@
 """A request that fails after part of it was committed never claims that nothing was changed."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Nodes beyond a partition between controllers are unknown at every level, and never shown as live."""
 
-from __future__ import annotations
-
 import time
 
 import grpc

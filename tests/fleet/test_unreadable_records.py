@@ -1,7 +1,5 @@
 """A leader starts over if another release has stored its metadata records in another format."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.eventlog.sqlite_log import SqliteLog

@@ -1,7 +1,5 @@
 """Tests that peers compare their states over links and bundles, report a mismatch, and recover from it."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A controller knows its version even if it can no longer read its installation, as after dropping root privileges."""
 
-from __future__ import annotations
-
 from importlib import metadata
 
 import pytest

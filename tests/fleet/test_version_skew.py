@@ -4,8 +4,6 @@ All controllers share this process's schema. A test therefore either assigns lev
 or writes bytes that the schema lacks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 from unittest.mock import AsyncMock

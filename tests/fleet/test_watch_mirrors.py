@@ -1,7 +1,5 @@
 """A client that applies a watch ends up with what the list returns, whether it stays connected or resumes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

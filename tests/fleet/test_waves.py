@@ -1,7 +1,5 @@
 """Nodes that wait, are offline or join later defeat neither waves, nor the disruption budget, nor the status."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Guards against work that a controller does for every write, whether or not the write concerns that work."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

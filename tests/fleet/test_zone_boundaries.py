@@ -1,7 +1,5 @@
 """A zone respects its parent's sync limits and does not send restricted data upstream."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from souverix.trust.documents import sha256_digest

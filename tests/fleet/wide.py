@@ -1,7 +1,5 @@
 """Gives the real root controller up to a thousand zones, at a fraction of the cost of real controllers."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

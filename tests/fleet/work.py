@@ -1,7 +1,5 @@
 """Measures a controller's work in executed lines of Python, which does not depend on the speed of the machine."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Iterator

@@ -7,8 +7,6 @@ example because only unsigned bytes differ, is counted separately.
 The result is the number of cases per second. The baseline is the rate for valid input.
 """
 
-from __future__ import annotations
-
 import random
 import tempfile
 import time

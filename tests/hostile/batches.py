@@ -3,8 +3,6 @@
 The core has the state of a real region that has none of the zone's events.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -3,8 +3,6 @@
 The controller is a region with none of the zone's events, so that every accepted event is detected.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Hostile documents and certificates, passed to the controller's parsers. `attack` adds the random mutations."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib
@@ -139,7 +137,7 @@ def _normalize_envelope(envelope: bytes) -> object:
             _decode_base64(document["payload"]),
             {_decode_base64(signature["sig"]) for signature in document["signatures"]},
         )
-    except (ValueError, KeyError, TypeError, RecursionError, binascii.Error):
+    except ValueError, KeyError, TypeError, RecursionError, binascii.Error:
         return envelope
 
 

@@ -1,7 +1,5 @@
 """Common part of all hostile-input targets in this process."""
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -3,8 +3,6 @@
 `mutations(count, seed)` yields cases deterministically, and `evaluate(case)` returns a case's result.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Seeded random mutations of byte strings."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

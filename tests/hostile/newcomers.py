@@ -4,8 +4,6 @@ A controller's enrollment service runs in this process, with its log, CA and clo
 change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import itertools
@@ -15,7 +13,7 @@ from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import DecodeError
 
@@ -45,8 +43,6 @@ from tests.hostile.mutations import mutate
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
 
-T = TypeVar("T")
-
 #: Maximum duration of a call or a step of the controller in seconds.
 TIMEOUT_S = 30.0
 
@@ -69,7 +65,7 @@ class _Thread:
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
 
-    def run(self, step: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, step: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(step, self._loop).result(TIMEOUT_S)
 
     def end(self) -> None:

@@ -4,8 +4,6 @@ A stream counts as accepted if its session becomes LIVE, because the node would 
 the controller's own checks and state machine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from google.protobuf.message import DecodeError

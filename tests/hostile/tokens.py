@@ -1,7 +1,5 @@
 """Hostile user tokens, passed to OIDC authentication. `attack` adds the random mutations."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib
@@ -123,7 +121,7 @@ def _encoded(data: bytes) -> bytes:
 def _decoded(text: bytes) -> object:
     try:
         return base64.urlsafe_b64decode(text + b"=" * (-len(text) % 4))
-    except (ValueError, binascii.Error):
+    except ValueError, binascii.Error:
         return text
 
 

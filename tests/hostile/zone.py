@@ -1,7 +1,5 @@
 """Creates a region and the files of its zone, for hostile input."""
 
-from __future__ import annotations
-
 import grpc
 
 from controller.pki.signing import Ed25519Signer

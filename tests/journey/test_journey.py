@@ -5,8 +5,6 @@
 The root is installed with `init`. The zone, its second replica and the node all join with tokens.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Runs the agent on a host whose /proc and /sys are under the directory in the last argument."""
 
-from __future__ import annotations
-
 import runpy
 import sys
 from functools import partial

@@ -1,7 +1,5 @@
 """Runs the API guide's examples against a controller that is installed as the deployment guide describes."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """End-to-end tests run real processes, which talk over real sockets."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Logs on a real etcd for end-to-end tests, connected directly or over a fault-injecting proxy."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

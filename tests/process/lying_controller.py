@@ -4,8 +4,6 @@ While the file `lie` exists next to its settings, it sends nodes the desired sta
 one.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A small OpenID provider: authorisation code with PKCE, refresh tokens, and real signatures."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import secrets

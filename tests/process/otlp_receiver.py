@@ -1,7 +1,5 @@
 """Receives OTLP over gRPC, and remembers spans and the names of metrics."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A client that writes continuously while a test disrupts the controller or its log."""
 
-from __future__ import annotations
-
 import threading
 
 import grpc

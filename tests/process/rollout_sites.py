@@ -1,7 +1,5 @@
 """A federation with one site, for rollout tests with real agents."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,12 +1,9 @@
 """Searches files and data for a secret, including in encoded or compressed form."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hashlib
 import json
-import os
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,9 +17,7 @@ _GZIP_MEMBER = bytes.fromhex("1f8b08")
 def files_leaking(directory: Path, text: str) -> set[str]:
     """Returns the files in a directory tree that contain a secret, in any form that `leaks` detects."""
     leaking_files = set()
-    # `rglob` of Python 3.11 fails if a directory is deleted meanwhile.
-    paths = (Path(parent, name) for parent, _, names in os.walk(directory) for name in names)
-    for file in filter(Path.is_file, paths):
+    for file in filter(Path.is_file, directory.rglob("*")):
         # Some files are short-lived, such as a running updater's marker.
         with contextlib.suppress(FileNotFoundError):
             if not file.is_symlink() and leaks(file.read_bytes(), text):

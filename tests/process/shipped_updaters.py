@@ -1,7 +1,5 @@
 """Runs the shipped updaters as another user or in another machine, and builds packages for them."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 

@@ -3,8 +3,6 @@
 FILE holds the skew in seconds, and may change. The monotonic clock is unaffected, as when a machine's date is set.
 """
 
-from __future__ import annotations
-
 import runpy
 import sys
 import time

@@ -2,8 +2,6 @@
 nodes, expiry, cancellation and failover.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

@@ -1,7 +1,5 @@
 """Runs the API guide's commands for obtaining and renewing credentials, and blocking watches that outlive theirs."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 from collections.abc import Iterator

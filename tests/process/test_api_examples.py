@@ -1,7 +1,5 @@
 """The API guide's examples issue a command and watch its result."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

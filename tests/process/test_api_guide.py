@@ -1,7 +1,5 @@
 """The grpcurl commands in the API guide and the README work on controllers that have a DNS name as their host."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

@@ -1,7 +1,5 @@
 """The API listeners accept keepalive pings on an idle connection, and close a connection that floods them."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import time

@@ -1,7 +1,5 @@
 """Policies, commands and rollouts add components to real agents that have none, and remove them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

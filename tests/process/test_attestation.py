@@ -1,7 +1,5 @@
 """Attestation of the files that a real updater replaces."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.process.ctl import Ctl

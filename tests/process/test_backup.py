@@ -1,7 +1,5 @@
 """Backups that involve other processes: etcd, replicas, and the restore drill of scheduled backups."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The steps of docs/security/hardware.md, with a real agent behind a relay, and swtpm."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Transient errors during host boot never produce the exit code that prevents a service restart."""
 
-from __future__ import annotations
-
 import re
 import socket
 import subprocess

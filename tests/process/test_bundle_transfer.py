@@ -1,7 +1,5 @@
 """The commands of the units in deploy/examples/bundle-transfer sync two real controllers through a directory."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Releases cross an air gap in bundles, and a real updater installs them."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

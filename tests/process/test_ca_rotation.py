@@ -1,7 +1,5 @@
 """All CAs are replaced with real TLS handshakes, across a failover, while one replica and one node are down."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

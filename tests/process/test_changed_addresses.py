@@ -1,7 +1,5 @@
 """The high availability guide's procedure for a managed etcd cluster whose addresses have all changed."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

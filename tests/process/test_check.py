@@ -1,7 +1,5 @@
 """`check` applies the same validation as startup, runs with the service's permissions, and changes nothing."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """After compaction and a crash, a controller still serves its full history to clients, auditors and new children."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,8 +1,5 @@
 """Zones prefetch rollout content before their wave, and nodes before their maintenance window."""
 
-from __future__ import annotations
-
-import glob
 import io
 import tarfile
 from datetime import UTC, datetime
@@ -52,15 +49,9 @@ def offer(root: Ctl, directory: Path, version: str) -> str:
     return payload_file_name(sha256_digest(archive.read_bytes()))
 
 
-def find_files(directory: Path, pattern: str) -> list[Path]:
-    """Like `Path.glob`, which in Python 3.11 fails if a running agent removes a directory during the search."""
-    names = glob.glob(pattern, root_dir=directory, recursive=True)
-    return [directory / name for name in names]
-
-
 def test_content_is_prefetched_before_the_wave_and_the_window(tmp_path: Path) -> None:
     def holders(payload: str) -> set[str]:
-        files = find_files(tmp_path, f"**/components/gateway/payloads/{payload}")
+        files = tmp_path.glob(f"**/components/gateway/payloads/{payload}")
         return {node for file in files for node in NODES if node in str(file.relative_to(tmp_path))}
 
     def installed() -> set[str]:
@@ -84,7 +75,7 @@ def test_content_is_prefetched_before_the_wave_and_the_window(tmp_path: Path) ->
         waves = ("--node-tag", "staged", "--wave", "canary: id = canary")
         target = ("--version", "gateway=1", "--soak-time", "100ms")
         top("create", "policy", f"{TOP}/one", *target, *waves)
-        wait_until(lambda: any(find_files(tmp_path, f"**/cached/{one}")), "the content at the zone")
+        wait_until(lambda: any(tmp_path.glob(f"**/cached/{one}")), "the content at the zone")
         zone("set", "desired-state", "corrected", "--version", "gateway=2")
         wait_until(lambda: holders(two) == {"corrected"}, "the content of the desired state")
         assert holders(one) <= {"canary"}

@@ -1,7 +1,5 @@
 """Decommissioning runs the owner's hooks to completion, even if the agent is killed in the middle."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Real processes connect through an HTTP proxy, and follow leader changes."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`doctor` diagnoses failures injected around real controllers, a relay and agents."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The etcd log fulfils the log contract."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Startup, supervision and cleanup of the embedded etcd."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """The event log on an externally managed etcd cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """Tests how long a lease is considered valid, using a fake clock and real gRPC threads."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The etcd log during etcd crashes, hangs, partitions and compactions."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

@@ -1,7 +1,5 @@
 """The etcd log, and a controller that uses it, when etcd's quota is used up."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from collections.abc import Awaitable, Callable

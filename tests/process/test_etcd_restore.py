@@ -1,7 +1,5 @@
 """An etcd snapshot is restored under running replicas."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The etcd log over mTLS with password authentication, using test certificates."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import ipaddress

@@ -1,7 +1,5 @@
 """When an append response is lost, the log determines the outcome and never writes the commit twice."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A user who has only grpcurl follows a command and a conflict through the event log."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Iterable, Iterator

@@ -3,8 +3,6 @@
 Acknowledged writes are neither lost nor duplicated, and the former leader is fenced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

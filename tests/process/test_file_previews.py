@@ -1,7 +1,5 @@
 """A real agent writes the files previewed by souverixctl, and the controller detects any drift."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Generic gRPC clients discover and call a controller's services through reflection."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Iterator

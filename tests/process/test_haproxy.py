@@ -1,7 +1,5 @@
 """The shipped HAProxy configuration sends every agent to the leader, before and after a failover."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

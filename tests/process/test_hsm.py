@@ -1,7 +1,5 @@
 """A real controller with keys in SoftHSM, and the commands in the hardware guide."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The `interconnect` example works as described in its README, with a real agent and certificate."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

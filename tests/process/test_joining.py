@@ -1,7 +1,5 @@
 """`join` with real sockets: DNS names, `doctor`, and a parent that fails over."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

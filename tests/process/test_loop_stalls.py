@@ -1,7 +1,5 @@
 """Tests the event loop monitor with a real thread and clock."""
 
-from __future__ import annotations
-
 import threading
 import traceback
 from types import FrameType

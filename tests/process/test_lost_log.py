@@ -1,7 +1,5 @@
 """A controller that has lost its log, but not its last seen head or its backups, never serves an empty fleet."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A zone moves to another region. A replica that was down follows, and so does a node behind a relay's TCP tunnel."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

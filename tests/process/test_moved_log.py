@@ -1,7 +1,5 @@
 """Migration of a local log to an etcd cluster. The two copies can never be served at the same time."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A federation with mTLS over real sockets: authentication, rejections, and certificate renewal under load."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

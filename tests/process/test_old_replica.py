@@ -1,7 +1,5 @@
 """A standby that is disconnected from etcd serves stale reads with their age, and rejects current reads."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

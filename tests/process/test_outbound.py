@@ -1,7 +1,5 @@
 """Exports from a real controller: webhooks and audit entries across a failover."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path

@@ -2,8 +2,6 @@
 retried.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A real agent installs releases from its pinned signers, and rejects releases forged by its controller."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path

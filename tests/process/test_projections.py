@@ -1,7 +1,5 @@
 """Supply chain views, compliance and sync debt of nodes whose components have a real updater."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Any

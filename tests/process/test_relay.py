@@ -1,7 +1,5 @@
 """A relay process that restarts itself, is killed, or hangs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.process.ctl import Ctl

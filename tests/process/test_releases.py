@@ -1,7 +1,5 @@
 """Releases with a real agent: firmware delivery, immutable versions, and platform mismatches."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

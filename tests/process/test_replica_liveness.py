@@ -1,7 +1,5 @@
 """Failed replicas and etcd members reduce the reported fault tolerance, and raise attention items that clear again."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

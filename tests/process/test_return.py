@@ -1,7 +1,5 @@
 """Agents that freeze or are killed, and replays over TCP connections that stall or are slow."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing

@@ -3,8 +3,6 @@
 The reported rollout status is compared with the files on the nodes.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import tarfile

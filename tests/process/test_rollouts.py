@@ -2,8 +2,6 @@
 autonomously, and a late node gets the latest version.
 """
 
-from __future__ import annotations
-
 import io
 import tarfile
 from collections.abc import Iterator

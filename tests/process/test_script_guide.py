@@ -1,7 +1,5 @@
 """The script guide works as written, with four real agents, one of them behind an air gap."""
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

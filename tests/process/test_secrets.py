@@ -1,7 +1,5 @@
 """Secrets on a node with an updater: only the component can read them, and its output is masked."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A site that can reach only its relay recovers from a long outage, enrolls machines, and updates them."""
 
-from __future__ import annotations
-
 import io
 import os
 import socket

@@ -1,7 +1,5 @@
 """Clients reach a controller through a load balancer that routes by the TLS server name."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

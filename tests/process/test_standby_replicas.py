@@ -1,7 +1,5 @@
 """A standby replica refers clients to the leader, and has the current signing key when it takes over."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A killed controller recovers all acknowledged writes from its store and the log tail."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections.abc import Iterator

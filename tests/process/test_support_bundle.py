@@ -1,7 +1,5 @@
 """Every kind of secret is planted in settings, files, variables and logs. None of them is in a support bundle."""
 
-from __future__ import annotations
-
 import base64
 import json
 import secrets

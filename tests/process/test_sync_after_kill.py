@@ -1,7 +1,5 @@
 """A zone is killed while its data is in flight to the parent."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from souverix.v1 import conflict_pb2, controller_pb2, node_pb2

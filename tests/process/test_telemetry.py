@@ -2,8 +2,6 @@
 Prometheus.
 """
 
-from __future__ import annotations
-
 import json
 import time
 import urllib.request

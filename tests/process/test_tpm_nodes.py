@@ -1,7 +1,5 @@
 """Real agents with keys in swtpm: enrollment, cloned disks and TPM failures."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import select

@@ -1,7 +1,5 @@
 """After a real agent migrates its keys to swtpm, no secret can be recovered by searching or cloning its disk."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import shutil

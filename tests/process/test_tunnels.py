@@ -1,7 +1,5 @@
 """`souverixctl logs` and `port-forward` through the root, a region, a zone and a relay, with mTLS and RBAC."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import shlex

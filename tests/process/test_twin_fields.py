@@ -1,7 +1,5 @@
 """Every twin field is set at some point in a real node's lifecycle, or is listed here with a reason."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """OIDC users in a running federation: authentication, authorization, auditing, and termination of active requests."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Real processes with mTLS and temporary clock skew recover once their clocks are corrected."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Runs real agents with the `files` updater, and inspects their disks and their rollout status."""
 
-from __future__ import annotations
-
 import io
 import json
 import tarfile

@@ -1,7 +1,5 @@
 """The commands of scenarios, one method each."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from itertools import pairwise

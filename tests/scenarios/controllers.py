@@ -1,12 +1,9 @@
 """In-memory controllers and links, which print the events that they write and receive, and their effects."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
-from typing import TypeVar
 
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.pending_audit import PendingAudit
@@ -26,8 +23,6 @@ from tests.scenarios import words
 from tests.simulation.duties import write_caps, write_conflicts, write_drops, write_transfers
 from tests.support.fakes.memory_controller import MemoryController, continue_fork_search
 from tests.unit.federation.session_wire import SessionEnd, exchange_frames
-
-T = TypeVar("T")
 
 #: Maximum number of consecutive sessions on a link. More mean that the two sides never agree.
 MAX_SESSIONS = 12
@@ -83,7 +78,7 @@ class Controller(MemoryController):
         """Prints an action of this controller."""
         self.output.tell(self.label, what)
 
-    def submit(self, decide: Callable[[Proposal], T]) -> T:
+    def submit[T](self, decide: Callable[[Proposal], T]) -> T:
         """Commits what `decide` drafts, and prints the effects."""
         end, before = len(self.commits), self.state
         value = super().submit(decide)

@@ -3,8 +3,6 @@
 After an intended change of behaviour, run `pytest tests/scenarios --rewrite` to update the files.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Formats a controller's state for scenario output."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 

@@ -2,8 +2,6 @@
 tests.simulation --seed 17 --verbose`. With `--year`, the fleet is one zone and what is above it, for a year.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import sys

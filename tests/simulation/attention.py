@@ -1,7 +1,5 @@
 """An operator who does only what an attention item asks for. The simulation makes no other repair."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 

@@ -4,8 +4,6 @@ Invariant I17: repairs terminate. Between two restores, a log replaces its versi
 which may have the only copy of some events, and once per ancestor.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple

@@ -3,8 +3,6 @@
 An import takes the steps of `controller.sync.bundle.importer`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Simulates many fleets, one per seed, in at most two processes."""
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import os

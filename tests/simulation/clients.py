@@ -3,8 +3,6 @@
 As in the controller's write path, a write is executed either by the master-of-record or locally under autonomy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

@@ -7,8 +7,6 @@ master-of-record of the domain and of its cluster, and on every value that was w
 I16 requires these values to be in effect, superseded or reported.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from copy import deepcopy
 from dataclasses import replace

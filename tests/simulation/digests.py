@@ -1,7 +1,5 @@
 """Checks that state digests raise no false alarm, and that they verify a fleet at rest (part of I1)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable
 
 from federation.events.identifiers import Lane, StreamId

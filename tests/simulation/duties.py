@@ -4,8 +4,6 @@ The leader declares its configured domains, releases and claims authority, and r
 uses the `write_…` functions.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING, Any
 

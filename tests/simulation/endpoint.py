@@ -1,7 +1,5 @@
 """One end of a connection: the core's session, and its effects."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Fault injection for a fleet. All faults are healed before the invariants are checked."""
 
-from __future__ import annotations
-
 from tests.simulation.fleet import Controller, Fleet
 from tests.simulation.network import DOWN, UP
 from tests.simulation.replica import Replica

@@ -1,7 +1,5 @@
 """A fleet of simulated controllers in a tree, with clocks, elections and sessions."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 

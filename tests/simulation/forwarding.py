@@ -1,7 +1,5 @@
 """Hop-by-hop request forwarding. A request arrives, fails at a link that is down, or is lost."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tests.simulation.fleet import Controller, Fleet

@@ -1,7 +1,5 @@
 """Records a fleet's ground truth for the invariant checks. No controller reads it."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The invariants of a fleet after all faults have ended. Each check raises `InvariantViolated`."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Key changes, revoked controllers and forged batches."""
 
-from __future__ import annotations
-
 from controller.fleet.recovery import is_recovering, require_not_recovering
 from federation.events.aspects import KEY_GRANT, STREAM_REVOKED
 from federation.events.chain import extend_chain, sign_chain

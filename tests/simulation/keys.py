@@ -1,7 +1,5 @@
 """Signing keys of simulated controllers: HMAC instead of Ed25519, so that millions of signatures are fast."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 from functools import cache

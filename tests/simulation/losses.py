@@ -8,8 +8,6 @@ Each member of the fleet is accountable for every write that its log has ever st
 peers.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import chain

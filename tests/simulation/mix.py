@@ -1,7 +1,5 @@
 """Draws the fault kinds of a fleet. Each kind is drawn independently, so every combination occurs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from functools import partial
 

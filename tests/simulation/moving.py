@@ -9,8 +9,6 @@ After a restore or revocation, I16 accounts for the lost writes, and a value may
 cancelled or all its records are lost, the source regains its nodes and a controller.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING, Any
 

@@ -6,8 +6,6 @@ but one are recorded as having lost it, and each controller resolves the ID to i
 stays up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import NamedTuple

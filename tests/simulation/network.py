@@ -5,8 +5,6 @@ direction. Each end detects the loss at a different time, and keeps sending unti
 can therefore interleave with those from the new one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol

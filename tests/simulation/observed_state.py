@@ -1,7 +1,5 @@
 """Checks invariants I4, I5, I9 and I45 whenever an event takes effect."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from federation.events.chain import Verifier, is_pruned

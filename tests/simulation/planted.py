@@ -3,8 +3,6 @@
 Each bug patches one part of the product or the simulation in this process, and names the invariant that must detect it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass

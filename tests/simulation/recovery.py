@@ -1,7 +1,5 @@
 """The reconcilers that keep second copies of membership decisions, and that run recovery mode."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from controller.fleet import recovery

@@ -3,8 +3,6 @@
 Like the controller's journal, it batches writes, proposes, appends, applies and then responds. It can crash and pause.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Generator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Controllers prune old events from their logs, even during partitions and restarts."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from federation.events.identifiers import StreamId

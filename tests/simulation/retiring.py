@@ -5,8 +5,6 @@ knows of the retirement, it rejects the domain's controller and accepts no event
 controllers agree, including on the history of retired domains. I19 checks that rollouts finish without those domains.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from federation.events.codec import stream_from_message

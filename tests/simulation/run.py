@@ -1,7 +1,5 @@
 """One simulated fleet: start, workload with faults, recovery, checks."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Collection, Sequence
 from functools import partial

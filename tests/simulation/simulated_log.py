@@ -1,7 +1,5 @@
 """A controller's log, modeled on the etcd backend. It survives crashes."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from federation.events.codec import stream_from_message

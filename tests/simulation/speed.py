@@ -3,8 +3,6 @@
 The baseline is one replica that merges the events of the same fleets from a log, without network, faults or checks.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

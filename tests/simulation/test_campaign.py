@@ -1,7 +1,5 @@
 """All invariants hold in simulated fleets."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.campaign import SCENARIOS, SEEDS_FOR_ALL_PAIRS, Summary, run_range

@@ -1,7 +1,5 @@
 """A site move ends although one of its domains is retired."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Histories that random fleets have found, each reduced to the faults that matter."""
 
-from __future__ import annotations
-
 from functools import partial
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """The simulated operator rejoins or rebuilds a controller only if an attention item asks for it."""
 
-from __future__ import annotations
-
 from functools import partial
 from unittest import mock
 

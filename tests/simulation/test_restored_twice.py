@@ -2,8 +2,6 @@
 reported.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from federation.state.dropped_events import DroppedEvents

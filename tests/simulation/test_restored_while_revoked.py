@@ -1,7 +1,5 @@
 """A revocation does not make a controller forget a restore that it could not record."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from federation.events.aspects import STREAM_REVOKED

@@ -1,7 +1,5 @@
 """Rollout regression scenarios. Each test's docstring describes the bug or design flaw that it detects."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from unittest.mock import patch

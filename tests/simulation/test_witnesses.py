@@ -1,7 +1,5 @@
 """I31 expects a lost decision only from peers that still have it."""
 
-from __future__ import annotations
-
 from functools import partial
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """Simulated time and randomness. A single queue holds all future events, and the seed determines every choice."""
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Callable

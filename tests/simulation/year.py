@@ -7,8 +7,6 @@ At the end of each month, all faults are healed, every invariant is checked, and
 exceed the configured retention, and a controller's memory must not grow with the number of reports.
 """
 
-from __future__ import annotations
-
 import gc
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Set

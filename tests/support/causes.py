@@ -11,8 +11,6 @@ If several decisions explain a change, the node uses up only what all of them ag
 blames the product for an ambiguous history.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Hashable, Iterable, Mapping
 from dataclasses import dataclass, field

@@ -10,20 +10,16 @@ jumps only within `Clock.advance`.
 `datetime.now` follows the clock too. File timestamps do not.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 import pytest
 import time_machine
-
-T = TypeVar("T")
 
 #: An event loop that has not blocked for this many iterations is busy-polling. Each further one takes `TURN_NS`.
 FREE_TURNS, TURN_NS = 1_000, 100_000
@@ -75,7 +71,7 @@ class Clock:
         self._run_in_executor = self._loop.run_in_executor
         patch.setattr(selector, "select", self._wait_for_events)
         patch.setattr(self._loop, "run_in_executor", self._run_in_thread)
-        # Since Python 3.12 a loop that closes waits for its threads with a timeout, to which the clock would jump.
+        # A loop that closes waits for its threads with a timeout, to which the clock would jump.
         join_threads = loop.shutdown_default_executor
         patch.setattr(loop, "shutdown_default_executor", lambda _timeout_s=None: join_threads())
         wall_ns = self._from(time.time_ns())
@@ -101,7 +97,7 @@ class Clock:
         assert Clock.installed is not None, "this test does not run on the virtual clock"
         return Clock.installed
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Runs a coroutine on the clock's loop for synchronous code, and lets time pass while that code waits.
 
         The caller is either a synchronous test or a thread that the loop has started with `asyncio.to_thread`.

@@ -1,7 +1,5 @@
 """Checks a command line against the commands and options of a program, without running it."""
 
-from __future__ import annotations
-
 import click
 
 #: A placeholder for an argument that is computed at run time.

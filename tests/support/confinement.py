@@ -1,7 +1,5 @@
 """Confines a test to its process: gRPC runs in memory, and sockets and subprocesses are blocked."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -3,8 +3,6 @@
 Such a listener would work only in commits that happen to have one of its declared topics too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any

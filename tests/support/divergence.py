@@ -1,7 +1,5 @@
 """Plants bugs in one controller, so that it derives a different state from the same events as its peers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

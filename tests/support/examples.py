@@ -1,7 +1,5 @@
 """Scales the number of random test cases with the Hypothesis profile."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import settings
 

@@ -1,7 +1,5 @@
 """Gives a directory the restrictions of a FAT32 drive, without a mount."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

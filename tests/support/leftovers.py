@@ -1,7 +1,5 @@
 """Guards against test leftovers: unclosed SQLite connections and large files in memory."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import traceback
@@ -19,7 +17,7 @@ NAMED_CALLS = 6
 class OwnedConnection(sqlite3.Connection):
     """A connection that warns if only the garbage collector closes it.
 
-    Python does so itself from 3.13 on, but in whichever test runs then, and does not say who opened the connection.
+    Python does so itself, but in whichever test runs then, and does not say who opened the connection.
     """
 
     def __init__(self, *arguments: Any, **options: Any) -> None:

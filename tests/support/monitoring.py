@@ -1,7 +1,5 @@
 """Helpers for testing the shipped alerting rules and dashboard."""
 
-from __future__ import annotations
-
 import urllib.request
 from collections.abc import Iterable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Makes writes fail, using a small full disk or a process's file size limit."""
 
-from __future__ import annotations
-
 import os
 import resource
 import subprocess
@@ -69,7 +67,7 @@ def can_mount(directory: Path) -> bool:
     try:
         with SmallDisk(directory / "try", MIB):
             return True
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return False
 
 

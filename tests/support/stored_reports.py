@@ -1,7 +1,5 @@
 """Reads the sequence numbers of a node's reports from the databases of relays and controllers."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

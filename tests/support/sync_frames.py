@@ -1,7 +1,5 @@
 """Unpacks the packets of a sync stream, for tests that act as a child controller."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from federation.sync.link.transport import PeerPath, Transport

@@ -1,7 +1,5 @@
 """Asynchronous unit tests run on the virtual clock."""
 
-from __future__ import annotations
-
 import inspect
 
 import pytest

@@ -1,7 +1,5 @@
 """Dependency pins are consistent, and generated packages match proto/."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from importlib.metadata import entry_points, requires

@@ -5,8 +5,6 @@ The second receives several exports, split into small segments, reordered and so
 only when all preceding events are present.
 """
 
-from __future__ import annotations
-
 import io
 import random
 from collections.abc import Sequence

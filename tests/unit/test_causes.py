@@ -1,7 +1,5 @@
 """The record of causes, which the simulation and the ground-truth test share, accepts only decided changes."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.causes import Causes, UncausedChange

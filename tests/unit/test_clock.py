@@ -1,7 +1,5 @@
 """The virtual clock stops while work is running, advances when all tasks are idle, and fires timers in order."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

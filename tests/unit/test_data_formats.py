@@ -1,7 +1,5 @@
 """Data in an unsupported format is left unchanged and rejected with instructions."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The documentation can be followed: the reference is complete, links resolve, and the commands shown exist."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Public functions in shipped code document every exception that they raise."""
 
-from __future__ import annotations
-
 import ast
 import builtins
 import re

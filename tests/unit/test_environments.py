@@ -1,8 +1,5 @@
 """Each Debian package's Python environment contains exactly the libraries that its commands import."""
 
-from __future__ import annotations
-
-import sys
 import tomllib
 from importlib.metadata import packages_distributions
 from pathlib import Path
@@ -26,9 +23,6 @@ TELEMETRY = "opentelemetry"
 
 #: One of them depends on it.
 BY_TELEMETRY = {"prometheus-client"}
-
-#: The standard library includes zstd from Python 3.14 on.
-NOT_IMPORTED_HERE = {"backports-zstd"} if sys.version_info >= (3, 14) else set()
 
 
 def package_of(module: str) -> str:
@@ -64,7 +58,7 @@ def test_environment_contains_all_imported_libraries(graph: grimp.ImportGraph, e
         for distribution in distributions.get(library.partition(".")[0], [])
     }
     listed = {name for name in environment["libraries"] if not name.startswith(TELEMETRY)}
-    assert listed - NOT_IMPORTED_HERE == needed - BY_TELEMETRY
+    assert listed == needed - BY_TELEMETRY
 
 
 def test_the_agent_measures_all_its_packages() -> None:

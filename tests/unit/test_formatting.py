@@ -1,7 +1,5 @@
 """Shared parsing and formatting of durations, sizes and enums."""
 
-from __future__ import annotations
-
 import pytest
 
 from souverix.formatting import enum_name, format_exact_duration, format_size, parse_duration_ms, parse_size_bytes

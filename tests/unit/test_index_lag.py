@@ -1,7 +1,5 @@
 """Tests that every interface reports a node index that is behind, and stops doing so once it has caught up."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing, contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Recomputes the test vectors in docs/design/sync-protocol.md, using fixed keys and a fixed clock."""
 
-from __future__ import annotations
-
 import functools
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """No command of any program silently drops a repeated option."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import click

@@ -1,7 +1,5 @@
 """A selection that is present but blank is an error in every write: in the API, on the command line and in files."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

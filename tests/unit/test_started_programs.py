@@ -1,7 +1,5 @@
 """Souverix processes never load code from the working directory, and keep their state private."""
 
-from __future__ import annotations
-
 import os
 import re
 import stat

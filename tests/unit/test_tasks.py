@@ -1,7 +1,5 @@
 """Task supervision, and the rule that no task or thread starts without it."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

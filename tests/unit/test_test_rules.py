@@ -1,7 +1,5 @@
 """Rules for the tests themselves: they never sleep, do not import each other, and have smoke tests."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that a three-way merge preserves every change or reports the overlap."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

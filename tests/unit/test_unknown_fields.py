@@ -1,7 +1,5 @@
 """Builds with different schemas compute the same digests, and find what they do not know."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from typing import Any

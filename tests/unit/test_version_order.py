@@ -1,7 +1,5 @@
 """Filters, sorting and downgrade checks share one version order."""
 
-from __future__ import annotations
-
 from itertools import combinations
 
 import pytest

@@ -1,7 +1,5 @@
 """`python -m tools.benchmarks [NAME]`: runs all benchmarks, or one, and prints one line of JSON for each."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 import time

@@ -7,8 +7,6 @@ the controllers is compared too, because other programs affect it least. Of all 
 medians are given, `null` if a build has none, and their ratios. Both builds use this checkout's etcd and other tools.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -3,8 +3,6 @@
 The baseline is a gRPC client that only keeps a stream open (`tools.benchmarks.idle_stream`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import statistics

@@ -1,7 +1,5 @@
 """A gRPC echo server that prints its port: `python -m tools.benchmarks.bare_streams`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import subprocess

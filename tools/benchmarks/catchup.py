@@ -5,8 +5,6 @@ link, and waits until the region's API shows that all events are in effect: rece
 etcd with fsync, and merged. The controllers use mTLS. The baseline, `etcdctl make-mirror`, runs without TLS.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import tempfile

@@ -3,8 +3,6 @@
 Requests are serialized before the measurement, and responses are parsed after it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable, Sequence

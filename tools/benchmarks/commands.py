@@ -5,8 +5,6 @@ from before the first call until every command is done. The run times out after 
 less than the number of deliveries.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -11,8 +11,6 @@ port. The controllers use mTLS and the default timers. There are two workloads:
 All zones run in parallel, and are idle most of the time. A run takes about 20 minutes.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """A production-like federation for zone benchmarks: default settings, mTLS, RBAC, and one core per controller."""
 
-from __future__ import annotations
-
 import os
 import resource
 import tempfile

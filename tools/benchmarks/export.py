@@ -16,8 +16,6 @@ but no exporter. The figures for each format are:
 - `snapshot_per_s`: the rate of the first snapshot, without load.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

@@ -3,8 +3,6 @@
 It sends one byte per interval, and waits for the response.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

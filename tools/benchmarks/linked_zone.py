@@ -1,7 +1,5 @@
 """Fills a deployment's zone with the load generator's nodes, and checks what the zone has recorded."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -13,8 +13,6 @@ The benchmark uses only the CLI, and so runs in earlier builds, too. Those get t
 pins.
 """
 
-from __future__ import annotations
-
 import gzip
 import io
 import json

@@ -16,8 +16,6 @@ all controllers have saved their stores. Idle usage is not subtracted, because t
 less of it. No process is pinned to a core, because batching depends on how the kernel schedules gRPC's threads.
 """
 
-from __future__ import annotations
-
 import itertools
 import statistics
 import sys

@@ -1,7 +1,5 @@
 """A disconnected zone with a long log, and a region that has none of its events."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Iterator, Mapping

@@ -7,8 +7,6 @@ The payload must cross the link between the zone and the region once, not 50 tim
 of `tools.benchmarks.next_release`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

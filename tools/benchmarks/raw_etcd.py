@@ -1,7 +1,5 @@
 """Plain etcd processes as a baseline, and writes to them."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

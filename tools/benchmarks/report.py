@@ -1,7 +1,5 @@
 """The report of a benchmark: one line of JSON."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -11,8 +11,6 @@ A controller's CPU time counts until the root has all reports and background wor
 The byte count covers everything that the zone sends on its uplink, including TLS and HTTP/2 but not TCP overhead.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 import time

@@ -1,7 +1,5 @@
 """Memory, CPU time and disk writes of a process."""
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import suppress

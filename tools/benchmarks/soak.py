@@ -5,8 +5,6 @@ abandon calls, either before the response or in the middle of a stream. `python 
 three minutes.
 """
 
-from __future__ import annotations
-
 import itertools
 import sys
 import tempfile

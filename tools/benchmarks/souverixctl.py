@@ -1,7 +1,5 @@
 """Runs this build's `souverixctl` against a deployment, and measures what a user waits for."""
 
-from __future__ import annotations
-
 import os
 import resource
 import statistics

@@ -9,8 +9,6 @@ The result counts the keys and values of the commits in etcd, before compression
 does not depend on CPU or disk speed, so one run is enough. The baseline is a plain etcd with one key per inspection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import tempfile

@@ -1,7 +1,5 @@
 """Events like those of a zone with 2,000 nodes."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Benchmark: `UpdateNode` calls per second at one controller, from 64 clients."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path

@@ -14,8 +14,6 @@ A reconnect is complete when the nodes and the controller agree that all are LIV
 `linked_zone`), the measurement is abandoned, and `live` is less than the node count.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Sequence

@@ -2,8 +2,6 @@
 zone's controller must be stopped.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`python -m tools.chaos`: runs the faults of one seed, and prints the verdict."""
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

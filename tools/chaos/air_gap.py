@@ -1,7 +1,5 @@
 """Operates the air-gapped site of a chaos run: carries its bundles, and finally revokes its controller."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from contextlib import suppress

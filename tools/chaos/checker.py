@@ -1,7 +1,5 @@
 """The properties of a chaos run, as pure functions. Each takes a history, and yields one message per violation."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import pairwise

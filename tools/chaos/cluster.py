@@ -1,14 +1,12 @@
 """The federation under test: three levels with one node each, an air-gapped site, and a proxy on every link."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import tomlkit
 
@@ -45,13 +43,11 @@ DECLARATION = 'description = "Records that a command has started."\n[parameters.
 #: The limit for every wait. It only ends a run that is stuck, so it is far above what a busy machine needs.
 PATIENCE_S = 300.0
 
-T = TypeVar("T")
-
 
 class Retry(Protocol):
     """Repeats an attempt that raises `AssertionError` or `ApiError`, for up to `PATIENCE_S`."""
 
-    def __call__(self, attempt: Callable[[], T]) -> T:
+    def __call__[T](self, attempt: Callable[[], T]) -> T:
         """Returns the result of the first successful attempt."""
 
 

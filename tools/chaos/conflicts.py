@@ -1,7 +1,5 @@
 """Creates conflicts between the region and the zone, and resolves them at the end of a chaos run."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The events of a chaos run. Only their order matters; timestamps are saved to help find the matching log lines."""
 
-from __future__ import annotations
-
 import enum
 import json
 import threading
@@ -9,7 +7,6 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TypeVar
 
 
 class Outcome(enum.StrEnum):
@@ -179,10 +176,9 @@ Event = (
     | LoadStopped
     | Snapshot
 )
-E = TypeVar("E", bound=Event)
 
 
-def select(events: Iterable[Event], kind: type[E]) -> list[E]:
+def select[E: Event](events: Iterable[Event], kind: type[E]) -> list[E]:
     """Returns the events of one type, in order."""
     return [event for event in events if isinstance(event, kind)]
 

@@ -1,7 +1,5 @@
 """Reads the state of replicas through the API, and the evidence of renewals and executions from disk."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Container
 from contextlib import suppress

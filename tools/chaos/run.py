@@ -4,8 +4,6 @@ The run advances on conditions. A slow machine completes fewer steps in the same
 requires.
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """The topology of a chaos run, and the faults that a seed selects for it."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -65,7 +63,7 @@ def steps(seed: int) -> Iterator[Step]:
             Fault(FaultKind.PARTITION, ZONE),
             Fault(FaultKind.PAUSE, f"{ROOT}/r1"),
         ),
-        map(Fault, rng.sample(list(FaultKind), OPENING_STEPS), ETCD_MEMBERS),
+        map(Fault, rng.sample(list(FaultKind), OPENING_STEPS), ETCD_MEMBERS, strict=False),
         strict=True,
     )
     for kind, other, member_fault in opening:

@@ -1,7 +1,5 @@
 """Waits for conditions in a cluster under load, and fails early if a process or a background task crashes."""
 
-from __future__ import annotations
-
 import os
 import textwrap
 import threading
@@ -10,7 +8,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import TypeVar
 
 from souverix.client import ApiError
 from souverix.v1 import controller_pb2
@@ -19,8 +16,6 @@ from tools.chaos.cluster import PATIENCE_S, REPLICAS, Cluster
 from tools.chaos.history import Completed, Elected, History, Invoked, Snapshot, select
 from tools.chaos.observation import snapshot
 from tools.chaos.schedule import DOMAINS
-
-T = TypeVar("T")
 
 _PROGRESS_INTERVAL_S = 30
 #: The properties that hold only some time after the load has stopped.
@@ -102,7 +97,7 @@ class Supervisor:
 
         self.retry(check)
 
-    def retry(self, attempt: Callable[[], T]) -> T:
+    def retry[T](self, attempt: Callable[[], T]) -> T:
         """Repeats an attempt until it succeeds. Unlike `eventually`, stops as soon as a process has crashed."""
         reported_s = time.monotonic()
         deadline_s = reported_s + PATIENCE_S

@@ -1,7 +1,5 @@
 """The clients of a chaos run: the Python client and grpcurl, which create policies and issue at-most-once commands."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import random

@@ -1,7 +1,5 @@
 """`python -m tools.demo`: starts the federation, prints one screen, and runs until it is interrupted."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Real agents on simulated hardware. Unlike the simulator's nodes, each has its own connection and state directory."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

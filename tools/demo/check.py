@@ -1,7 +1,5 @@
 """`make demo CHECK=1`: verifies the sample data, and runs every command that the demo and its guides suggest."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -8,8 +8,6 @@ The tests use the fork server of `multiprocessing`. That server outlives a kille
 run, and its children import the parent's main script again.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import os

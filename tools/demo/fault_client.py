@@ -1,7 +1,5 @@
 """The `demo` command, which asks the running demo to inject a fault. `faults` is the server side."""
 
-from __future__ import annotations
-
 import socket
 
 import click

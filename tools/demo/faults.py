@@ -1,7 +1,5 @@
 """The faults that the `demo` command injects. Each action yields progress messages."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socketserver

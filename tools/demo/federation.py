@@ -1,7 +1,5 @@
 """The demo's processes: five controllers, their nodes and the console."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Nothing here sets a state. A ferry only degrades its link or restarts its agent,
 conclusions with the default thresholds. Each ferry starts with a different leg, so every state appears every minute.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

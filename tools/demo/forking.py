@@ -1,7 +1,5 @@
 """Starts controllers through the fork server in `controllers`, and manages them like child processes."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -73,7 +71,7 @@ class ForkedProcess:
         if self.returncode is None:
             try:
                 fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
-            except (FileNotFoundError, ProcessLookupError):  # The server has exited, which kills its children.
+            except FileNotFoundError, ProcessLookupError:  # The server has exited, which kills its children.
                 self.returncode = -signal.SIGKILL
             else:
                 state, wait_status = fields[0], int(fields[49])  # Fields 3 and 52 in proc(5).

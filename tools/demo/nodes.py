@@ -3,8 +3,6 @@
 They share one process, because a Python process per agent would dominate the demo's start-up time and memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Builds and signs the demo's software and firmware, as a build system and a manufacturer would."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

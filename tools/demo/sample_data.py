@@ -3,8 +3,6 @@
 The fleet is healthy, except for one failed release. The quick start lets the user cause other problems.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

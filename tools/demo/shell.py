@@ -1,7 +1,5 @@
 """The shell environment in which users run the README's commands."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import shlex

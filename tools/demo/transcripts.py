@@ -1,7 +1,5 @@
 """Reads the `console` blocks of a Markdown page, and compares the output they show with real output."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

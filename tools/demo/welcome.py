@@ -1,7 +1,5 @@
 """The screen that the demo prints when it is ready. It suggests only commands that work on this machine."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

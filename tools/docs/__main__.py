@@ -1,7 +1,5 @@
 """Builds the site into build/docs/site: `make docs`. A broken link fails the build."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 There is one page for each .proto file: its service first, then messages and enums in the order of the file.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

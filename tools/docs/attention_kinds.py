@@ -1,7 +1,5 @@
 """Generates the page of attention kinds from their declarations, and from their comments in the contract."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from controller.features.attention.catalogue import KINDS

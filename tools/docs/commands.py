@@ -1,7 +1,5 @@
 """Generates the reference of all programs from their trees of click commands: it shows what `--help` prints."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import click

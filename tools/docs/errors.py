@@ -1,7 +1,5 @@
 """Generates the page of errors: the reasons in the code, with their explanations from docs/reference/errors.toml."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Generates the page of log lines from the calls of loggers, with the advice of docs/reference/log-lines.toml."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

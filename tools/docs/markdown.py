@@ -1,7 +1,5 @@
 """Writes text and tables as Markdown."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 

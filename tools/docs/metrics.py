@@ -1,7 +1,5 @@
 """Generates the page of metrics from their declarations."""
 
-from __future__ import annotations
-
 from controller.telemetry import catalogue
 from souverix.export import metrics
 from souverix.node import telemetry

@@ -1,7 +1,5 @@
 """Generates the page of the fields of nodes in filters, from the declarations of the columns."""
 
-from __future__ import annotations
-
 from controller.readmodel.column_types import Field, FieldType
 from controller.readmodel.fields import FIELDS
 from souverix.formatting import enum_name

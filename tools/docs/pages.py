@@ -1,7 +1,5 @@
 """Combines the handwritten and generated pages, for the site and the Debian packages."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

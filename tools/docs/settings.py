@@ -1,7 +1,5 @@
 """Generates the page of settings from the declarations of all settings."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import re

@@ -1,7 +1,5 @@
 """The sources of the generated reference: the shipped code, and the explanations in docs/reference/."""
 
-from __future__ import annotations
-
 import ast
 import re
 import tomllib

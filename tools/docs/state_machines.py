@@ -1,7 +1,5 @@
 """Generates the page of state machines from the transition tables of all state machines."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum

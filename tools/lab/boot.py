@@ -3,8 +3,6 @@
 DIRECTORY gets the file boot.log, and invented EFI programs unless it has them: shimx64.efi, grubx64.efi and the kernel.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import socket
@@ -96,7 +94,7 @@ def boot_events(kernel: str = KERNEL, *, secure_boot: bool = True, directory: Pa
     """Returns the events of a Linux boot, using the EFI programs in a directory or synthetic ones."""
     names = (*LOADERS, kernel)
     images = [(directory / name).read_bytes() if directory else efi_image(name) for name in names]
-    shim, grub, linux = map(efi_start_event, names, images)
+    shim, grub, linux = map(efi_start_event, names, images, strict=True)
     sbat = variable_data(SHIM_VARIABLE, "SbatLevel", b"sbat,1,2024010900\n")
     return [
         *_firmware_events(secure_boot),

@@ -1,7 +1,5 @@
 """Debian's Chromium, for tests and screenshots of the console."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 The directories have the layout of `souverixctl pki`. The root's private key is kept in memory only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

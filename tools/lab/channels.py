@@ -1,7 +1,5 @@
 """Plain channels to one known listener, for tests and tools. They connect lazily, and reconnect after a restart."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import grpc

@@ -1,7 +1,5 @@
 """Stubs of one controller's services for end-to-end tests."""
 
-from __future__ import annotations
-
 from typing import Any, Self
 
 import grpc

@@ -7,8 +7,6 @@ controllers, replicas and nodes join with tokens. Joining needs a running contro
 it is first started.
 """
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import sys

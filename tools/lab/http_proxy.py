@@ -1,7 +1,5 @@
 """A threaded HTTP CONNECT proxy (RFC 9110, 9.3.6) that acts as a site's only egress."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import select

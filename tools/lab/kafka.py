@@ -1,7 +1,5 @@
 """Runs an Apache Kafka cluster in KRaft mode on loopback. `python3 tools/install.py kafka` installs its jars."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Builds container image layers for tests."""
 
-from __future__ import annotations
-
 import io
 import tarfile
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The addresses, directories and configuration files of a local federation."""
 
-from __future__ import annotations
-
 import enum
 import tomllib
 from collections.abc import Mapping, Sequence

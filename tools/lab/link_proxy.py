@@ -2,8 +2,6 @@
 no event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterator

@@ -4,10 +4,7 @@ Only a single-threaded process can enter a user namespace, so a function that is
 process. There it may create devices, change `net.*` sysctls, and create further namespaces with `NetworkNamespace`.
 """
 
-from __future__ import annotations
-
 import asyncio
-import ctypes
 import functools
 import importlib
 import inspect
@@ -19,25 +16,18 @@ import tempfile
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, ParamSpec, Self, TypeVar, overload
+from typing import Any, Self, overload
 
 from controller.eventlog import die_with_parent
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
-#: From <sched.h>. Python 3.12 has `os.setns` and `os.unshare`.
-CLONE_NEWNET = 0x40000000
-
 _THREAD_NAMESPACE = "/proc/thread-self/ns/net"
-_LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 @overload
-def isolated(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]: ...
+def isolated[**P, T](function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]: ...
 @overload
-def isolated(function: Callable[P, T]) -> Callable[P, T]: ...
-def isolated(function: Callable[P, Any]) -> Callable[P, Any]:
+def isolated[**P, T](function: Callable[P, T]) -> Callable[P, T]: ...
+def isolated[**P](function: Callable[P, Any]) -> Callable[P, Any]:
     """Makes a module-level function, such as a test, run in a new process with its own network namespace.
 
     The namespace has only a loopback device. Arguments and the result are pickled. A call blocks, also for a coroutine
@@ -66,7 +56,7 @@ class NetworkNamespace:
 
     def __enter__(self) -> Self:
         with _namespace_restored():
-            _check(_LIBC.unshare(CLONE_NEWNET))
+            os.unshare(os.CLONE_NEWNET)
             self._descriptor = os.open(_THREAD_NAMESPACE, os.O_RDONLY)
             run_ip("link set lo up")
         return self
@@ -82,7 +72,7 @@ class NetworkNamespace:
         example with `grpc.aio.server()`, and only add the server's port within it.
         """
         with _namespace_restored():
-            _check(_LIBC.setns(self._descriptor, CLONE_NEWNET))
+            os.setns(self._descriptor, os.CLONE_NEWNET)
             yield
 
 
@@ -97,12 +87,7 @@ def _namespace_restored() -> Iterator[None]:
         try:
             yield
         finally:
-            _check(_LIBC.setns(original.fileno(), CLONE_NEWNET))
-
-
-def _check(result: int) -> None:
-    if result != 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+            os.setns(original, os.CLONE_NEWNET)
 
 
 def _run_call(exchange: Path) -> None:

@@ -1,7 +1,5 @@
 """Runs osv-scanner offline, on advisory archives that the caller provides."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import zipfile

@@ -11,8 +11,6 @@
             link.heal()
 """
 
-from __future__ import annotations
-
 import fcntl
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Writes policies directly to a proposal, for tests and benchmarks that bypass the API."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from controller.fleet.revisions.edits import draft_revision, draft_spec

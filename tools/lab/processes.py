@@ -1,7 +1,5 @@
 """Runs processes on this machine: finds programs and free ports, starts processes, and stops them by pid."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools
@@ -208,5 +206,5 @@ def _first_outgoing_port() -> int:
     """Returns the start of the kernel's ephemeral port range."""
     try:
         return int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return DEFAULT_OUTGOING_PORT

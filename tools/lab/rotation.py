@@ -1,10 +1,8 @@
 """Rotates the CAs and the root CA of a local federation, with the same calls as `souverixctl`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import Any, TypeVar
+from typing import Any
 
 from souverix.client import ApiError, Client, Context
 from souverix.client.client import Unary, create_renewer
@@ -17,8 +15,6 @@ from souverix.v1 import rotation_pb2
 from tools.lab.certificates import TRUST_DOMAIN
 from tools.lab.federation import LocalFederation
 from tools.lab.waiting import DEADLINE_S, wait_until
-
-Reply = TypeVar("Reply")
 
 SWITCH, FINISH = rotation_pb2.ROTATION_STEP_SWITCH, rotation_pb2.ROTATION_STEP_FINISH
 
@@ -33,7 +29,7 @@ class Operator:
         #: The signing root CA, which is replaced when its successor is created.
         self.root = federation.certificates.root
 
-    def call(self, request: Unary[Reply], at: str = "") -> Reply:
+    def call[Reply](self, request: Unary[Reply], at: str = "") -> Reply:
         """Calls a domain's controller, by default the operator's own."""
         with Client(self._context(at or self.domain)) as client:
             return client.call(request)

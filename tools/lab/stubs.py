@@ -1,7 +1,5 @@
 """Calls methods of all services by name. The names are unique."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from google.protobuf import message_factory

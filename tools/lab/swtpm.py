@@ -176,7 +176,7 @@ class Swtpm:
             self.fingerprints, self.certificates = new.fingerprints, new.certificates
         self.start()
 
-    def clone(self) -> "Swtpm":
+    def clone(self) -> Swtpm:
         """Starts a copy of the TPM, as cloning a virtual machine would. The caller must close it."""
         with open_connection(self.path, DEADLINE_S):  # blocks concurrent state changes
             clone = Swtpm(self.manufacturer, state=self._state)

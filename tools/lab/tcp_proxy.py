@@ -8,8 +8,6 @@ It loses, delays or refuses bytes, but never changes them.
         link.heal()              # connections that lost bytes are reset, new ones work
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import enum

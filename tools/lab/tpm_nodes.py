@@ -1,7 +1,5 @@
 """Real agents with their keys in a simulated TPM. The domain's controller must hold its CA's key."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

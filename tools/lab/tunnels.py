@@ -1,7 +1,5 @@
 """A node at the far end of a federation with TLS and RBAC: global, region, zone, relay, node."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Mapping

@@ -1,14 +1,10 @@
 """Polling with a deadline: `eventually` retries assertions; `wait_until` and `until` wait for a condition."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import time
 from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 #: The default timeout in seconds. It is generous because test machines are slow.
 DEADLINE_S = 60.0
@@ -35,7 +31,7 @@ async def until(condition: Callable[[], Any], what: str = "the condition", timeo
         await asyncio.sleep(next(pauses_s))
 
 
-def wait_until(condition: Callable[[], T], what: str, timeout_s: float = DEADLINE_S) -> T:
+def wait_until[T](condition: Callable[[], T], what: str, timeout_s: float = DEADLINE_S) -> T:
     """The blocking version of `until`."""
     pauses_s = _pauses_s(what, timeout_s)
     while not (result := condition()):
@@ -43,7 +39,7 @@ def wait_until(condition: Callable[[], T], what: str, timeout_s: float = DEADLIN
     return result
 
 
-def eventually(check: Callable[[], T], timeout_s: float = DEADLINE_S) -> T:
+def eventually[T](check: Callable[[], T], timeout_s: float = DEADLINE_S) -> T:
     """Calls `check` until it raises no `AssertionError`, and returns its result.
 
     Put everything that must hold into `check`, instead of waiting for one fact and then asserting another. Used as a

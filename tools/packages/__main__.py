@@ -4,8 +4,6 @@ The Debian packages for this machine's architecture are directly in it. For othe
 built, into a directory such as `arm64`. The agent's RPMs are in `rpm`.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import platform

@@ -3,8 +3,6 @@
 uv runs here, with the configuration of whoever builds, and not in debian/rules: debhelper hides the home directory.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 The packages bundle this interpreter so that they do not depend on the host's Python version.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

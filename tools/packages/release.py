@@ -1,7 +1,5 @@
 """Assembles the files of a release: wheels, packages, an SBOM and checksums."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The agent's RPM. It has the files of the Debian package, in the places of Red Hat's systems."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import tempfile

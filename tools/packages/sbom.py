@@ -4,8 +4,6 @@ The components are read from the finished archives. The lock file would be wrong
 and lacks the interpreter, and because each package bundles different libraries.
 """
 
-from __future__ import annotations
-
 import hashlib
 import subprocess
 import tarfile

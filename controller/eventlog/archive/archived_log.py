@@ -15,8 +15,6 @@ offset, or the initial hash of another trusted segment. For example, suppose tha
 no longer matches the second segment, so that file is ignored and the range is archived again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time
@@ -193,7 +191,7 @@ class ArchivedLog:
             )
         return content.hashes[index]
 
-    async def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt], None]:
+    async def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt]]:
         """Implements Log.follow."""
         next_offset = first_offset
         while True:
@@ -373,7 +371,7 @@ class ArchivedLog:
         with self._recording_damage():
             try:
                 return segment, await asyncio.to_thread(self.directory.read_file, segment)
-            except (OSError, LogCorrupt):
+            except OSError, LogCorrupt:
                 # A pruned segment may have just replaced the file.
                 await self._refresh()
                 if self._find_segment(offset) == segment:
@@ -423,7 +421,7 @@ class ArchivedLog:
         with self._recording_damage():
             try:
                 return await self._read_content(offset)
-            except (LogUnavailable, LogCorrupt):
+            except LogUnavailable, LogCorrupt:
                 # Another replica that shares the directory may have just replaced the file.
                 previous_segment = self._find_segment(offset)
                 await self._refresh()

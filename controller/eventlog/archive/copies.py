@@ -3,8 +3,6 @@
 A copy has the same file name as the original, so it can be restored by copying it back into the archive.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from urllib.parse import unquote, urlsplit

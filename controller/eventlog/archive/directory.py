@@ -7,8 +7,6 @@ commits, so the name is unique across logs and across diverged versions of the s
 files or share a directory. There is no separate index that could become inconsistent with the files.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import time
@@ -176,7 +174,7 @@ class PruningProgress:
         """Read the progress of the log identified by `nonce`, defaulting to no progress. Raises OSError."""
         try:
             return cls(**select_known_fields(cls, json.loads(_progress_path(directory, nonce).read_bytes())))
-        except (FileNotFoundError, ValueError, TypeError):
+        except FileNotFoundError, ValueError, TypeError:
             return cls()
 
     def write(self, directory: Path, nonce: bytes) -> None:

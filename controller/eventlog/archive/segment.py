@@ -10,8 +10,6 @@ its position in the chain, but its intermediate hashes can no longer be computed
 SHA-256 of its content.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Connection settings for an etcd cluster: endpoints, TLS files and credentials."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -4,8 +4,6 @@ The client never retries a write that got no response. It raises OutcomeUnknown 
 how to determine whether the write was applied.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Sequence
 from typing import Self
 
@@ -115,7 +113,7 @@ class Etcd(EtcdConnection):
 
     def watch(
         self, key: bytes, range_end: bytes = b"", *, start_revision: int, reports_idle: bool = True
-    ) -> AsyncGenerator[Sequence[pb.Event], None]:
+    ) -> AsyncGenerator[Sequence[pb.Event]]:
         """Yield each change to the key range exactly once and in order, starting at `start_revision`.
 
         With `reports_idle`, an idle watch yields an empty batch every few seconds. Raises Compacted, and

@@ -3,8 +3,6 @@
 A write that may have been applied is never retried here, because only the caller knows whether it is idempotent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re
@@ -12,7 +10,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 from grpc.aio import AioRpcError
@@ -71,8 +69,7 @@ _CHANNEL_OPTIONS: list[tuple[str, Any]] = [
 ]
 
 Metadata = tuple[tuple[str, str], ...]
-T = TypeVar("T")
-MethodSelector = Callable[["MemberChannel"], Callable[..., Awaitable[T]]]
+type MethodSelector[T] = Callable[[MemberChannel], Callable[..., Awaitable[T]]]
 """A function that selects an RPC method from a member's stubs."""
 
 
@@ -173,7 +170,7 @@ class EtcdConnection:
             closing.cancel()
         await asyncio.gather(*self._closing_channels, return_exceptions=True)
 
-    async def call(
+    async def call[T](
         self, method: MethodSelector[T], request: Any, *, write: bool, attempt_timeout_s: float = ATTEMPT_TIMEOUT_S
     ) -> T:
         """Send a unary request, with a timeout of `attempt_timeout_s` per attempt.
@@ -360,7 +357,7 @@ class EtcdConnection:
             await self._validate_member(member)
         except ClusterMismatch as error:
             raise EtcdRequestRejected(f"{error}; check the configured etcd endpoints") from error
-        except (NotProposed, NoResponse, TokenStale):
+        except NotProposed, NoResponse, TokenStale:
             # The member is unreachable now. It is checked again before it is used.
             return
         finally:
@@ -406,7 +403,7 @@ def _build_metadata(token: str | None) -> Metadata:
     return (("hasleader", "true"),) if token is None else (("hasleader", "true"), ("token", token))
 
 
-async def _await_response(call: Awaitable[T]) -> T:
+async def _await_response[T](call: Awaitable[T]) -> T:
     try:
         return await call
     except AioRpcError as error:

@@ -4,8 +4,6 @@ Only `translate_error` interprets gRPC statuses. A write with an uncertain outco
 regardless of its status.
 """
 
-from __future__ import annotations
-
 from grpc import RpcError, StatusCode
 
 

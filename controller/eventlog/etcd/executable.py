@@ -1,7 +1,5 @@
 """Finds an etcd executable that a controller can supervise."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -8,8 +8,6 @@ The event loop starts each keep-alive, so a replica whose loop hangs loses its l
 asynchronous call needs about a dozen iterations of the loop, which can add up to more than the TTL under heavy load.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

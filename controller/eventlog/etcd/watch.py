@@ -7,8 +7,6 @@ Silence does not prove that nothing has changed, or that the member is alive. Pr
 current versions of etcd and its gRPC proxy leave some of them unanswered. Callers check a quiet watch with a read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Sequence
@@ -25,7 +23,7 @@ IDLE_INTERVAL_S = 3.0
 
 async def watch(
     connection: EtcdConnection, key: bytes, range_end: bytes, start_revision: int, *, reports_idle: bool = True
-) -> AsyncGenerator[Sequence[pb.Event], None]:
+) -> AsyncGenerator[Sequence[pb.Event]]:
     """Implements `Etcd.watch`. Raises `Compacted` and `EtcdUnavailable`.
 
     Args:

@@ -1,7 +1,5 @@
 """Access control: RBAC role bindings, certificate revocation, and certificate reloading and monitoring."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from controller.features.access.api import AccessChecks, RoleBindingMethods

@@ -3,8 +3,6 @@
 RBAC itself is enforced in `controller/auth/authorizer.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Periodically tests a CA key in a PKCS#11 token, to detect failures before a certificate is requested."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterator

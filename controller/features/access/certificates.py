@@ -1,7 +1,5 @@
 """Reloads certificates when their files change, checks that listeners use them, and warns before they expire."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -3,8 +3,6 @@
 Diagnostics use this check because opening a second connection would disrupt the existing session.
 """
 
-from __future__ import annotations
-
 from controller.fleet.state_view import find_node_placement
 from controller.nodelink.agent_keys import pinned_key
 from controller.nodelink.handshake import ConnectionRejected, locate_served_node

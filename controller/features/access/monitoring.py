@@ -1,7 +1,5 @@
 """Monitors certificate expiry and the use of revoked certificates."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator

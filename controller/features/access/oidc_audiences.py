@@ -1,7 +1,5 @@
 """Publishes this controller's OIDC audience (see `controller.fleet.oidc_audiences`)."""
 
-from __future__ import annotations
-
 from controller.fleet.oidc_audiences import audience_key, compute_audience_digest
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica

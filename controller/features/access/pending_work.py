@@ -1,7 +1,5 @@
 """Finds the unfinished commands and jobs of users who lose their access, so that the response can name them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import chain
 from typing import Final, NamedTuple

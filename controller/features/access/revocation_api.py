@@ -1,7 +1,5 @@
 """RevocationService: revokes certificates. `controller/fleet/revocation` defines what a revocation covers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

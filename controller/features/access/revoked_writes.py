@@ -1,7 +1,5 @@
 """Reports the writes that revoked users made after a restore to the attention queue."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ Once the record exists, it takes precedence over the file, and only a CA rotatio
 (`controller.features.rotation`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Finds the nodes that have known vulnerabilities, and the releases that fix them."""
 
-from __future__ import annotations
-
 from controller.features.advisories.feeds.distribution import FeedDistributor
 from controller.features.advisories.feeds.installation import install as install_feeds
 from controller.features.advisories.feeds.live import LiveFeeds

@@ -1,7 +1,5 @@
 """Exports attention items to webhooks and audit entries to syslog."""
 
-from __future__ import annotations
-
 from controller.features.alerts.audit_export import AuditExport
 from controller.features.alerts.receivers import Export, SupervisedExport
 from controller.features.attention.feed import AttentionFeed

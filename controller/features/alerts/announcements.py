@@ -7,8 +7,6 @@ A group item represents all nodes in a domain that have the same kind of problem
 members are not announced individually until all of them have recovered, unless a member is more severe than the group.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterable, Iterator, Sequence
 

@@ -5,8 +5,6 @@ and the export resumes from it after an outage, restart or failover. An entry th
 receiver can deduplicate it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
@@ -169,7 +167,7 @@ class AuditExport:
 
 async def _batch_responses(
     watch: AsyncIterator[audit_pb2.WatchAuditEntriesResponse],
-) -> AsyncGenerator[list[audit_pb2.WatchAuditEntriesResponse], None]:
+) -> AsyncGenerator[list[audit_pb2.WatchAuditEntriesResponse]]:
     """Groups watch responses into batches. A batch ends when it is full or the watch is idle for `BATCH_WAIT_S`."""
     next_response = asyncio.ensure_future(anext(watch, None))
     try:

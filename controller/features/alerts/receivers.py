@@ -1,7 +1,5 @@
 """Supervises exports to external receivers and restarts them when they fail."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ connection, and a clean shutdown serves as the acknowledgement: a receiver that 
 and then closes its side (RFC 5425, section 4.4). If the receiver crashes first, its kernel resets the connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

@@ -3,8 +3,6 @@
 Each message is persisted before it is sent, and is retried with the same ID until the receiver accepts it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import binascii

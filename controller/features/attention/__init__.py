@@ -1,7 +1,5 @@
 """The attention queue: a ranked list of problems that need an operator."""
 
-from __future__ import annotations
-
 from controller.features.attention.api import AttentionService
 from controller.features.attention.feed import AttentionFeed
 from controller.features.attention.reconciler import MarkCleaner

@@ -1,7 +1,5 @@
 """AttentionService: lists, watches, acknowledges and snoozes attention items."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,18 +1,14 @@
 """Discovers the attention kinds and checks declared in `checks/` and `probes/`, so they need no registration."""
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 from collections.abc import Mapping
 from functools import cache
 from types import ModuleType
-from typing import Final, TypeVar
+from typing import Final
 
 from controller.features.attention import checks, probes
 from controller.features.attention.conditions import AttentionKind
-
-D = TypeVar("D")
 
 
 @cache
@@ -24,7 +20,7 @@ def _import_modules() -> list[ModuleType]:
     ]
 
 
-def find_declarations(declaration_type: type[D]) -> list[D]:
+def find_declarations[D](declaration_type: type[D]) -> list[D]:
     """Returns the distinct module-level instances of `declaration_type` in `checks/` and `probes/`."""
     values = (value for module in _import_modules() for value in vars(module).values())
     return list(dict.fromkeys(value for value in values if isinstance(value, declaration_type)))

@@ -1,7 +1,5 @@
 """Data types of the attention queue: kinds and conditions. Times are in milliseconds since the epoch."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import KW_ONLY, dataclass
 from typing import NamedTuple

@@ -5,8 +5,6 @@ full check go into a work queue, together with all other sources affected by a c
 slices so that it does not delay RPCs. The attention queue is reported as incomplete while work is pending.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """Filters and ranks attention items, and converts them to `AttentionItem` messages."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -7,8 +7,6 @@ A mark is tied to one occurrence of a problem. It stops applying when:
 - All the conditions that existed when the mark was created have ended.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Final
 

@@ -1,11 +1,9 @@
 """The `node_check` decorator, and the single-node and vectorized views that node checks receive."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import cached_property, reduce
 from operator import or_
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -43,8 +41,6 @@ OPERATING_STAGES: Final = IN_SERVICE - {LifecycleStage.QUARANTINED}
 
 #: A function that returns the transitions of a subject's aspect, oldest first.
 HistoryReader = Callable[[str, Aspect[Any]], Sequence[Write]]
-
-M = TypeVar("M", bound=Message)
 
 
 class CheckedNode:
@@ -91,7 +87,7 @@ class CheckedNode:
         """Returns the key of one of the node's aspects."""
         return Key(self.domain, self.subject, aspect)
 
-    def value(self, aspect: Aspect[M]) -> M | None:
+    def value[M: Message](self, aspect: Aspect[M]) -> M | None:
         """Returns the value of one of the node's aspects, or None if it was never written."""
         return aspect.read(self.state_view, self.domain, self.subject)
 
@@ -100,7 +96,7 @@ class CheckedNode:
         write = self.state_view.winner(self.key(aspect))
         return None if write is None else get_effective_ms(self.state_view, self.key(aspect), write)
 
-    def value_with_time(self, aspect: Aspect[M], time_field: str) -> tuple[M, int]:
+    def value_with_time[M: Message](self, aspect: Aspect[M], time_field: str) -> tuple[M, int]:
         """Returns an aspect's value and its start time, or an empty value and 0 if it was never written.
 
         The time is read from `time_field` if that is set, and is otherwise the time the write took effect.

@@ -1,7 +1,5 @@
 """Stores the members of group items in arrays, so that a problem on a million nodes creates no object per node."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 import numpy as np

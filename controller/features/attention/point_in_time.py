@@ -1,7 +1,5 @@
 """Computes a point-in-time view of the attention queue by running the current checks on historical state."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The `probe` decorator. A probe periodically checks a controller's local state, such as its disk or links."""
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Callable, Iterable, Sequence

@@ -16,8 +16,6 @@ For example, with a threshold of 20, 25 disconnected nodes in a domain produce o
 group item ends and 20 individual items appear. This design is specific to Souverix.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence

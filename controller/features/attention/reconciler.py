@@ -4,8 +4,6 @@ The domain's master-of-record does this, and only for kinds derived from the eve
 observations of other controllers.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from controller.features.attention.catalogue import KINDS

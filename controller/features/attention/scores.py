@@ -6,8 +6,6 @@ nodes  = 1 + log10(nodes)
 extent = 1 + log10(extent)
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ For each node and check, screening has one of three outcomes: no problem; a prob
 severity, which is enough for a group item; or inconclusive, in which case the node is queued for a full check.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Final
 

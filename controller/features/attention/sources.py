@@ -4,8 +4,6 @@ A source is the unit of evaluation. It combines a check's name with its target, 
 "BlockedRolloutTracker/{domain} {job name}". The source "nodes/{id}" runs all checks for that node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import wraps
 from typing import Final

@@ -1,7 +1,5 @@
 """Attestation policies, baselines and results."""
 
-from __future__ import annotations
-
 from controller.features.attestation.api import AttestationService
 from controller.rpc.host import Host
 from souverix.v1 import attestation_pb2

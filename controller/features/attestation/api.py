@@ -3,8 +3,6 @@
 `controller/nodelink/attestation.py` challenges nodes; `controller/fleet/attestation` evaluates their statements.
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import replace
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Reads and verifies the audit log."""
 
-from __future__ import annotations
-
 from controller.features.audit.api import AuditService
 from controller.rpc.host import Host
 from souverix.v1 import audit_pb2

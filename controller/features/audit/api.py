@@ -1,7 +1,5 @@
 """Lists, watches and verifies the audit log."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
@@ -102,7 +100,7 @@ class AuditService(ServicePart):
 
     async def watch_audit_entries(
         self, request: audit_pb2.WatchAuditEntriesRequest, caller: Caller
-    ) -> AsyncGenerator[audit_pb2.WatchAuditEntriesResponse, None]:
+    ) -> AsyncGenerator[audit_pb2.WatchAuditEntriesResponse]:
         """Streams audit entries and periodic bookmarks until the stream reaches its maximum age."""
         is_domain_in_scope = domain_filter(self._replica, request)
         replica = self._replica

@@ -9,8 +9,6 @@ an entry in commit 10 is quarantined, the client disconnects at offset 50, and a
 watch resumes at the first entry that was blocked, here at offset 10.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import heapq
@@ -72,7 +70,7 @@ class AuditFollower:
             async with asyncio.timeout_at(deadline_s):
                 await self._changed.wait()
 
-    async def catch_up(self) -> AsyncGenerator[tuple[audit_pb2.AuditEntry, str], None]:
+    async def catch_up(self) -> AsyncGenerator[tuple[audit_pb2.AuditEntry, str]]:
         """Yields each undelivered entry with its resume token, in log order. Raises `LogError`."""
         streams = self._changed_streams.union(stream for _, stream, _ in self._blocked)
         self._changed_streams.clear()

@@ -1,7 +1,5 @@
 """Filters audit entries for list and watch requests."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final

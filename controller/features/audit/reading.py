@@ -5,8 +5,6 @@ appear at their original time. Ties are broken by stream and then by sequence nu
 the log, pagination neither repeats nor skips entries. Watches deliver entries in arrival order instead.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import AsyncGenerator, Callable
 from typing import NamedTuple
@@ -125,7 +123,7 @@ class AuditReader(AuditLog):
         self._recent_entries = reversed(list(replica.state.audits))
         self._raw_events: dict[tuple[StreamId, int], bytes] = {}
 
-    async def newest_first(self, after: AuditCursor | None) -> AsyncGenerator[tuple[AuditCursor, OptionalEntry], None]:
+    async def newest_first(self, after: AuditCursor | None) -> AsyncGenerator[tuple[AuditCursor, OptionalEntry]]:
         """Yields the applied entries that follow the cursor `after`, newest first.
 
         Streams are merged lazily: an event batch is loaded only when it could contain the next entry.
@@ -152,9 +150,7 @@ class AuditReader(AuditLog):
                 if after is None or cursor.sort_key > after.sort_key:
                     heapq.heappush(entries, (cursor.sort_key, cursor, entry))
 
-    async def _read_batch(
-        self, stream: StreamId, batch: int
-    ) -> AsyncGenerator[tuple[AuditCursor, OptionalEntry], None]:
+    async def _read_batch(self, stream: StreamId, batch: int) -> AsyncGenerator[tuple[AuditCursor, OptionalEntry]]:
         """Yields the applied entries in one event batch."""
         stream_state = self._streams[stream]
         first_sequence = stream_state.index.last_sequence(batch - 1) + 1 if batch else 1

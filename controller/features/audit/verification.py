@@ -4,8 +4,6 @@ Only the signing keys are trusted. Memory use is limited to a small record per s
 restored controllers. Verification continues after an error, and reports the first error in each stream.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 

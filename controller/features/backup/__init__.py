@@ -1,7 +1,5 @@
 """Creates, tests and restores backups. The file format is defined in `souverix.formats.backup`."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from controller.features.backup.api import BackupMethods

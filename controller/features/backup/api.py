@@ -1,7 +1,5 @@
 """BackupService: streams a backup of this replica to a client."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Callable

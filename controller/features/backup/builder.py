@@ -4,8 +4,6 @@ The log head is read first. Everything that a commit refers to is stored before 
 and payloads that are read afterwards are at least as recent as the log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging
@@ -125,7 +123,7 @@ class BackupBuilder:
         self._writer = BackupWriter(backup)
         return backup
 
-    async def chunks(self) -> AsyncGenerator[bytes, None]:
+    async def chunks(self) -> AsyncGenerator[bytes]:
         """Yields the backup file in chunks, encrypted if there is a recipient.
 
         The work is throttled so that the controller stays responsive. Raises `LogError` or `OSError` if a read fails.
@@ -143,7 +141,7 @@ class BackupBuilder:
                         await asyncio.sleep(0)
                 yield stream.update(b"")
 
-    async def _archive_chunks(self) -> AsyncGenerator[bytes, None]:
+    async def _archive_chunks(self) -> AsyncGenerator[bytes]:
         """Yields the unencrypted archive: configuration files, log segments, blobs and payloads."""
         writer, sources = self.writer, self._sources
         yield writer.start()
@@ -214,7 +212,7 @@ class BackupBuilder:
         segment = build_segment(head.nonce, head.hash, commits)
         return segment, await asyncio.to_thread(encode_segment, segment, commits)
 
-    async def _payload_chunks(self, digest: str, size_bytes: int) -> AsyncGenerator[bytes, None]:
+    async def _payload_chunks(self, digest: str, size_bytes: int) -> AsyncGenerator[bytes]:
         """Yields a payload as an archive member. Skips payloads that are corrupt or have been deleted."""
         try:
             file = await run_disk_io(self._sources.payloads.open, digest)

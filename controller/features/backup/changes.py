@@ -1,7 +1,5 @@
 """Tracks changes that trigger an extra backup: membership changes, revocations and new keys."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

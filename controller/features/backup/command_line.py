@@ -1,7 +1,5 @@
 """The `souverix-controller restore-drill` command, and helpers shared with `restore`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

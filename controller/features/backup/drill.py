@@ -3,8 +3,6 @@
 The test uses the same code as a real restore, and then reads every commit in the restored log.
 """
 
-from __future__ import annotations
-
 import tempfile
 from dataclasses import replace
 from pathlib import Path

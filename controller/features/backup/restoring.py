@@ -6,8 +6,6 @@ exists and extends the backup, only missing files are added, which allows resumi
 an additional replica.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress

@@ -8,8 +8,6 @@ Membership and key changes trigger extra backups (`changes.py`). These form a se
 scheduled backup or shift the schedule.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

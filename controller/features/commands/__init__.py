@@ -1,7 +1,5 @@
 """Commands that users send to nodes."""
 
-from __future__ import annotations
-
 from controller.features.commands.api import CommandService
 from controller.features.commands.catalogs import ScriptCatalogs
 from controller.rpc.host import Host

@@ -1,7 +1,5 @@
 """Issues, cancels, lists and watches commands. `controller/fleet/commands` selects the targets."""
 
-from __future__ import annotations
-
 import functools
 import secrets
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Serves the script catalogues that nodes report as inventory blobs."""
 
-from __future__ import annotations
-
 from google.protobuf.message import DecodeError
 
 from controller.auth.caller import Caller
@@ -56,7 +54,7 @@ class ScriptCatalogs(ServicePart):
         digest = next((blob.digest for blob in inventory.blobs if blob.name == CATALOG_BLOB_NAME), None)
         try:
             content = b"" if digest is None else await self._blobs.get_owned(ContentClaim(domain, digest))
-        except (BlobStoreError, OSError):
+        except BlobStoreError, OSError:
             reply.unknown_reason = "the node's catalogue has not reached this controller yet"
         else:
             reply.catalog.CopyFrom(parse_catalog(content))

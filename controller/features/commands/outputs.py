@@ -1,7 +1,5 @@
 """The only reader of script output. Every other reader of a delivery uses `get_delivery`, which withholds it."""
 
-from __future__ import annotations
-
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
 from controller.fleet.commands.delivery import DeliveryTarget

@@ -1,7 +1,5 @@
 """Selects a command's target nodes by filter, and forecasts the outcome for a dry run."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 import numpy as np

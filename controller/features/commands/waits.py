@@ -1,7 +1,5 @@
 """Forecasts command delivery delays caused by controller links and by nodes that connect on a schedule."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from functools import cached_property

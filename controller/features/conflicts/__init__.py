@@ -1,7 +1,5 @@
 """Lists and resolves concurrent writes."""
 
-from __future__ import annotations
-
 from controller.features.conflicts.api import ConflictService
 from controller.rpc.host import Host
 from souverix.v1 import conflict_pb2

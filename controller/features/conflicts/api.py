@@ -1,7 +1,5 @@
 """ConflictService: lists and watches conflicts, and resolves them by restoring or merging values."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from typing import Any
 

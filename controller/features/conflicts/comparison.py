@@ -16,8 +16,6 @@ in the contexts of all sides. The ancestor is read from the event log. Nothing e
 conflict can no longer be merged once compaction has removed the ancestor.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The domain tree, and the history of each domain's sync lag and node counts."""
 
-from __future__ import annotations
-
 from controller.features.domains.api import DomainMethods
 from controller.features.domains.config_mismatches import ConfigMismatchReporter
 from controller.features.domains.governance import DomainGovernance

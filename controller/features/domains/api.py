@@ -4,8 +4,6 @@ A domain is created, deleted and transferred by its parent's master-of-record. T
 domain's own control lane.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any

@@ -4,8 +4,6 @@ These are the masters-of-record in concurrent authority records, and former mast
 from since they were replaced.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterable
 

@@ -1,7 +1,5 @@
 """Logs a warning whenever the configuration file starts to disagree with the replicated state."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

@@ -1,7 +1,5 @@
 """The DomainService RPCs with which a parent changes a child's autonomy and sync strategy, or retires the child."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

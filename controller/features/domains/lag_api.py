@@ -1,7 +1,5 @@
 """GetDomainLag: returns the sync lag history that this controller measured (see `lag_recorder.py`)."""
 
-from __future__ import annotations
-
 import asyncio
 
 from controller.auth.caller import Caller

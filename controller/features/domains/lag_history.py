@@ -1,7 +1,5 @@
 """Stores 30 days of sync lag history at one-minute resolution, using about half a megabyte per controller."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final, NamedTuple
 

@@ -3,8 +3,6 @@
 The measurements are local to this replica and are not written to the event log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -3,8 +3,6 @@
 The decisions are made in `federation/writes/node_chains.py` and `federation/sync/name_claims.py`.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from controller.replica.reconciler import Reconciler, ReconcileResult

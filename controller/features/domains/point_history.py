@@ -6,12 +6,10 @@ contains an older point marks a gap in the measurements.
 All methods block on disk I/O, and raise `OSError` unless stated otherwise.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import numpy as np
 
@@ -28,10 +26,8 @@ _POINT_DTYPE: Final = np.dtype([("time", "<u4"), ("first", "<u4"), ("second_plus
 #: Larger values are clamped to this limit.
 _MAX_VALUE: Final = 2**32 - 1
 
-Point = TypeVar("Point", bound=tuple[int, int, int | None])
 
-
-class PointHistory(Generic[Point]):
+class PointHistory[Point: tuple[int, int, int | None]]:
     """A directory of time series files, each named by the ID of the measured object.
 
     A point consists of a time and two values, the second of which is None if unknown. `make_point` builds a point from
@@ -59,7 +55,7 @@ class PointHistory(Generic[Point]):
             try:
                 stored_point = np.frombuffer(os.pread(file, _POINT_DTYPE.itemsize, offset), _POINT_DTYPE)
                 if len(stored_point) and stored_point[0]["time"] == time:
-                    point = tuple(map(max, point, stored_point[0].item()))
+                    point = tuple(map(max, point, stored_point[0].item(), strict=False))
                 os.pwrite(file, np.array(point, _POINT_DTYPE).tobytes(), offset)
             finally:
                 os.close(file)

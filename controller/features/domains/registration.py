@@ -5,8 +5,6 @@ changes the child's recorded state: it does not grant a key, replace a CA or res
 a key that the child has never had causes a replacement, so that request is also safe to repeat.
 """
 
-from __future__ import annotations
-
 import copy
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Builds the domain summaries for a response, optionally with a node filter or at a point in time."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace

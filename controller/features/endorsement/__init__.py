@@ -1,7 +1,5 @@
 """Manages the TPMs that a domain trusts: endorsement key allowlists and manufacturer CAs."""
 
-from __future__ import annotations
-
 from controller.features.endorsement.api import EndorsementKeyMethods, TpmManufacturerMethods
 from controller.rpc.host import Host
 from souverix.v1 import endorsement_pb2

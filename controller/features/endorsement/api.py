@@ -1,7 +1,5 @@
 """EndorsementService: manages endorsement key allowlists and trusted TPM manufacturers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Sequence

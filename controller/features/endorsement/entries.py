@@ -1,7 +1,5 @@
 """Validates new endorsement key allowlist entries. Keys and node IDs must map one-to-one."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple

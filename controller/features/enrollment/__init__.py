@@ -1,7 +1,5 @@
 """Enrollment of nodes, child controllers, replicas and users, and certificate renewal."""
 
-from __future__ import annotations
-
 from controller.features.backup.builder import BackupSources
 from controller.features.enrollment.api import EnrollmentMethods, JoinTokenMethods, LazyEnrollmentIndex
 from controller.features.enrollment.children import ChildJoinHandler

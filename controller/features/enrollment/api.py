@@ -3,15 +3,13 @@
 The RPCs that joining machines call are in `controller/features/enrollment/join.py`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os
 import shlex
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -56,13 +54,11 @@ from souverix.trust.errors import NameInvalid
 from souverix.trust.identity import check_identity_name
 from souverix.v1 import enrollment_pb2, node_pb2
 
-M = TypeVar("M", bound=Message)
-
 #: Maximum length of the `reason` field, in bytes.
 MAX_REASON_BYTES = 1024
 
 
-class _IssuerMethods(ResourceMethods[M]):
+class _IssuerMethods[M: Message](ResourceMethods[M]):
     """Base class for resources that may only be written by the controller that has the domain's CA.
 
     A single writer is needed to enforce a token's usage limit. Other controllers serve reads and forward writes.

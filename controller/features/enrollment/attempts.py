@@ -1,7 +1,5 @@
 """Rate limiting and single-use nonces for enrollment. Callers supply the current time."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 from collections import OrderedDict

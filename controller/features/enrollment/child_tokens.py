@@ -1,7 +1,5 @@
 """Encrypts the fields of a join token that describe a child controller, because its siblings replicate the record."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 from google.protobuf.field_mask_pb2 import FieldMask

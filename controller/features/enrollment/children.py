@@ -1,7 +1,5 @@
 """Admits child controllers. A single commit redeems the token, creates the domain if needed, and trusts its keys."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from functools import partial

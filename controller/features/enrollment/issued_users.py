@@ -4,8 +4,6 @@ That command cannot write to the event log, so it leaves each certificate in the
 record.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from functools import partial

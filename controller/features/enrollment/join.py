@@ -3,8 +3,6 @@
 The join rules are in `controller/fleet/enrollment`, and certificates are issued by `controller/pki/issuing.py`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os
@@ -319,7 +317,7 @@ class JoinService(ServicePart):
             )
         try:
             yield
-        except (EnrollmentRejected, InvalidWrite, ClientRejected):
+        except EnrollmentRejected, InvalidWrite, ClientRejected:
             self._failure_limiter.record(host, now_s)
             raise
 

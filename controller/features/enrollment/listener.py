@@ -1,7 +1,5 @@
 """The enrollment listener, which serves clients that do not have a valid certificate."""
 
-from __future__ import annotations
-
 import grpc
 
 from controller.features.enrollment.join import JoinService

@@ -1,7 +1,5 @@
 """Postpones enrollments, with a retryable error, while the controller does not have the authority to perform them."""
 
-from __future__ import annotations
-
 import grpc
 
 from controller.errors.exceptions import ServiceError

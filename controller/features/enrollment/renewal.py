@@ -1,7 +1,5 @@
 """Renews machine and user certificates. Certificate recovery uses the same issuing logic."""
 
-from __future__ import annotations
-
 import time
 from datetime import datetime, timedelta
 

@@ -5,8 +5,6 @@ trusts the new host's key and CA. Every event that reached this controller stays
 empty log in a new key generation, and recovers that history through normal sync.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

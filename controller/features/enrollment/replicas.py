@@ -1,7 +1,5 @@
 """Admits a new replica by registering it in the replica directory and sending it a backup that includes all keys."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import math
@@ -103,7 +101,7 @@ class ReplicaJoinHandler:
 
     async def admit(
         self, request: join_pb2.JoinReplicaRequest, source: str
-    ) -> AsyncGenerator[join_pb2.JoinReplicaResponse, None]:
+    ) -> AsyncGenerator[join_pb2.JoinReplicaResponse]:
         """Registers a new replica and streams an encrypted backup to it.
 
         Raises:

@@ -1,7 +1,5 @@
 """Invalidates a join token when its creator loses the required role, or its controller is restored or revoked."""
 
-from __future__ import annotations
-
 import hmac
 
 from controller.auth.authorizer import Authorizer

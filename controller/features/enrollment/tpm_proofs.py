@@ -1,7 +1,5 @@
 """Verifies that a machine's keys reside in its TPM (docs/design/node-protocol.md)."""
 
-from __future__ import annotations
-
 import hmac
 
 from google.protobuf.message import DecodeError

@@ -1,7 +1,5 @@
 """Performs TPM-based node enrollment. The join rules are in `controller/fleet/enrollment/tpm_join.py`."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import time
@@ -162,7 +160,7 @@ class TpmEnrollments(ServicePart):
         except KeyNotBound as error:
             if binding_if_active(read_binding_record(self._state, claim.node, self._own_domain)):
                 client = error.client
-        except (ClientRejected, EnrollmentRejected):
+        except ClientRejected, EnrollmentRejected:
             # An allowlisted endorsement key or a join token may still admit the machine.
             return False
         return (

@@ -1,7 +1,5 @@
 """Issues user certificates in exchange for join tokens, and bootstraps a new federation's first administrator."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

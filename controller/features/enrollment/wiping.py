@@ -4,8 +4,6 @@ These nodes have revoked certificates, so they can only use the enrollment liste
 `souverix/node/work/wiping.py`.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from controller.auth.active_calls import ClientRejected

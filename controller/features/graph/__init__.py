@@ -1,7 +1,5 @@
 """The graph of nodes, domains and their relationships."""
 
-from __future__ import annotations
-
 from controller.features.graph.api import GraphService
 from controller.rpc.host import Host
 from souverix.v1 import graph_pb2

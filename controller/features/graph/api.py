@@ -3,8 +3,6 @@
 A relationship is stored in the lowest domain that contains both endpoints, so that its owner has authority over both.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import AsyncIterator, Hashable, Iterable, Sequence
 from functools import partial

@@ -3,12 +3,10 @@
 Groups are counted from the columnar node table. Only relays and the endpoints of declared edges are read individually.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby, islice
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 from google.protobuf.message import Message
@@ -33,8 +31,6 @@ from controller.rpc.paging import PageBudget
 from controller.rpc.selection import NodeSelection
 from souverix.formatting import aggregate_health
 from souverix.v1 import graph_pb2, node_pb2
-
-T = TypeVar("T")
 
 GROUPS = "groups"
 
@@ -132,7 +128,7 @@ class GroupedGraph:
         entry = self._outline.find_entry(domain)
         return None if entry is None or entry.is_expanded else entry
 
-    def truncate(self, items: Iterable[T]) -> list[T]:
+    def truncate[T](self, items: Iterable[T]) -> list[T]:
         """Returns the first `MAX_PER_KIND` items, and marks the response as truncated if there are more."""
         first_items = list(islice(items, MAX_PER_KIND + 1))
         self.reply.truncated |= len(first_items) > MAX_PER_KIND

@@ -4,8 +4,6 @@ Failures propagate between individual nodes and are then summed per group, becau
 to the rest of its group. Group members without declared edges are interchangeable, so they are treated as one vertex.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from functools import partial

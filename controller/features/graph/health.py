@@ -4,8 +4,6 @@ Health is unknown in any part of the fleet that this controller cannot reach. Th
 from node connectivity and controller link states (see docs/concepts/twins.md).
 """
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Counts the nodes behind the vertices of an outline. It reads only the columnar node table."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, Final

@@ -15,8 +15,6 @@ Invariant: every domain is in exactly one innermost entry, and expanding entries
 Ranges divide all siblings, whatever their status, so a group's name keeps its meaning while zones fail and recover.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Builds the response to a GetGroupedGraph request that has an outline. Only visible domains are read in full."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """Implements the fleet graph's neighborhood, impact and path queries."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Any, NamedTuple

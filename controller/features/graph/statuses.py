@@ -1,7 +1,5 @@
 """Finds the most severe condition in each domain's subtree, without building any domain's summary."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable, Mapping
 

@@ -1,7 +1,5 @@
 """Describes the sync link of a domain's controller. Only a link's own ends know its backlog."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from controller.features.graph.health import EdgeEvaluator, HealthState, fill_health

@@ -4,8 +4,6 @@ Containment edges are derived from authority records and placements, control edg
 and trust edges from key grants. Derived edges are computed per request and never stored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import cache
 from heapq import nsmallest

@@ -7,8 +7,6 @@ all of its outgoing edges lead to failing or lost vertices. For example, given t
 failure of x affects both a and b. Vertex a is lost, while b has one remaining edge.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ A watch polls instead of waiting for commits, because health also depends on ses
 a digest of the last snapshot sent, not a log position.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator

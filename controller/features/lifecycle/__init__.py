@@ -1,7 +1,5 @@
 """Moves nodes through their lifecycle: activation, maintenance, quarantine, decommissioning."""
 
-from __future__ import annotations
-
 from controller.features.lifecycle.decommissioning import DecommissionReconciler
 from controller.features.lifecycle.maintenance import MaintenanceExpiry
 from controller.features.lifecycle.quarantine import QuarantineReconciler

@@ -4,8 +4,6 @@ Steps run in order. Steps that run on the node are sent to it as commands. If th
 fails, a user must confirm the step manually.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Takes nodes out of maintenance when their maintenance period expires."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from functools import partial
 

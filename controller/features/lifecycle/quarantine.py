@@ -4,8 +4,6 @@ The rules are defined in `controller/fleet/lifecycle/quarantine.py`. A breach is
 first observed it in the read model.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping

@@ -5,8 +5,6 @@ persist for a while. Their timer starts when the first report with that state ar
 from the arrival of the latest report.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Collects the replica's gauge metrics, including those that features register with `Host.add_gauges`."""
 
-from __future__ import annotations
-
 from controller.features.metrics.gauges import GaugeCollector
 from controller.rpc.host import Host
 

@@ -4,8 +4,6 @@ Sampling runs on the event loop. Exporters run in their own threads, and access 
 state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Moves a domain to a different parent. See `federation.writes.moves` for the phases and terminology."""
 
-from __future__ import annotations
-
 from controller.config.moves import read_moves
 from controller.features.moves.api import MoveService
 from controller.features.moves.coordinator import MoveCoordinator

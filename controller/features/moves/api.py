@@ -1,7 +1,5 @@
 """MoveService: starts, inspects, cancels and closes domain moves."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

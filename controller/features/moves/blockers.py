@@ -3,8 +3,6 @@
 Each blocker is a message that includes a remedy. Both the coordinator and the source's controller run these checks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

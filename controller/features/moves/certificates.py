@@ -1,7 +1,5 @@
 """Issues the certificates of a successor domain. Its CA reuses the source's CA key, so no private key leaves a host."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from cryptography import x509

@@ -1,7 +1,5 @@
 """Coordinates moves at the controller upstream of both parents: advances their phases and copies the source's data."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

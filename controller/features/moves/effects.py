@@ -1,7 +1,5 @@
 """Previews the effects of a move: changes in inherited resources, and data that is not copied."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple

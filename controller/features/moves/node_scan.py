@@ -1,21 +1,16 @@
 """Scans all nodes of a domain without blocking the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
-
-T = TypeVar("T")
 
 #: Number of nodes to read before yielding to the event loop (tens of milliseconds of work).
 NODES_PER_SLICE = 100
 
 
-async def scan_nodes(
+async def scan_nodes[T](
     state: FederationState, domain: str, find: Callable[[StateScan, list[str]], Iterable[T]]
 ) -> list[T]:
     """Calls `find` on batches of a domain's current and former node subjects, and returns the combined results."""

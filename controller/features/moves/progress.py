@@ -1,7 +1,5 @@
 """Reports the progress of a move, and the condition that its next phase is waiting for."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from controller.features.moves.blockers import must_migrate

@@ -1,7 +1,5 @@
 """Replies to a move's coordinator when this controller is the new parent, source, successor or a former ancestor."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

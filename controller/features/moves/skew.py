@@ -4,8 +4,6 @@ The moved domain and its new ancestors start to receive each other's events. The
 against their recipients at the time.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from controller.fleet.skew.builds import read_build

@@ -5,8 +5,6 @@ an empty log, and keeps the keys, blobs and payloads. To be crash-safe, the swit
 first stages the new files in `data_dir/moving`. After it has stopped, `complete_switch` moves them into place.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import shutil

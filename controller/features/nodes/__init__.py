@@ -1,7 +1,5 @@
 """Reads, writes and watches nodes."""
 
-from __future__ import annotations
-
 from controller.features.nodes.batches import NodeBatches
 from controller.features.nodes.counts import NodeCounting
 from controller.features.nodes.events import FleetEvents

@@ -3,8 +3,6 @@
 No commit lists these nodes, so finding them takes a scan of the whole fleet. A replica's node watches share that scan.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from typing import Final

@@ -1,7 +1,5 @@
 """Builds the BASIC node view from the read model's columns, which is several times faster than composing full nodes."""
 
-from __future__ import annotations
-
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from controller.fleet.state_view import set_time

@@ -7,8 +7,6 @@ Each item has its own idempotency key, derived from the batch's request ID and t
 regardless of how a retried batch is grouped or forwarded.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """Explains which policy or node override determines each desired state value, and why the others are overridden."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Counts nodes, grouped by the value of one field."""
 
-from __future__ import annotations
-
 from controller.auth.caller import Caller
 from controller.features.nodes.reads import NodeSelector, fill_read_model_lag, take_node_snapshot
 from controller.readmodel.grouping import GroupCounts, Grouping

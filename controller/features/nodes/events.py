@@ -1,7 +1,5 @@
 """ListEvents: merges the timelines of many nodes, newest first. `timeline.py` derives the individual events."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import time

@@ -1,7 +1,5 @@
 """Converts the stored events of nodes and their policies to API messages."""
 
-from __future__ import annotations
-
 from google.protobuf.json_format import MessageToDict
 
 from controller.fleet.state_view import find_node_placement, get_effective_ms, set_time

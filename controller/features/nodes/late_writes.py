@@ -4,8 +4,6 @@ A write is late if it arrives for the node's old domain after this controller ha
 `federation/writes/placement.py`.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from functools import partial

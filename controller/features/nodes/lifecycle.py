@@ -2,8 +2,6 @@
 transitions.
 """
 
-from __future__ import annotations
-
 from controller.auth.caller import Caller
 from controller.auth.methods import method_for_request
 from controller.auth.roles import Role

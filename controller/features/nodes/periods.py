@@ -1,7 +1,5 @@
 """Rewinds a set of records through the event log, one change at a time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass, field

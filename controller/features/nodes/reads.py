@@ -3,8 +3,6 @@
 See `writes`, `batches` and `lifecycle` for node writes, and `history` for a node's events.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence

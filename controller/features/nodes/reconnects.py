@@ -1,7 +1,5 @@
 """Reports the progress of nodes that are replaying buffered reports after reconnecting."""
 
-from __future__ import annotations
-
 import time
 
 from google.protobuf.timestamp_pb2 import Timestamp

@@ -4,8 +4,6 @@ Phase and update events depend only on the updates that a report lists, and almo
 their predecessor. The console refreshes a node's timeline every second, and must not reread all of them each time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Derives timeline events by comparing a node's records before and after each change. The events are not stored."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from functools import cached_property
@@ -16,7 +14,7 @@ from controller.fleet.twin.node import NODE_ASPECTS, LocatedNode
 from federation.events.aspects import ACTUAL_STATE, ATTESTATION, LIFECYCLE, LINK_STATE, LOCAL_EVENT
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
-from federation.events.identifiers import Aspect, B, Key
+from federation.events.identifiers import Aspect, Key
 from souverix.formatting import enum_field_name, enum_name
 from souverix.known_good import OPEN_UPDATE_STATES, started_updates
 from souverix.v1 import drift_pb2, history_pb2, node_pb2
@@ -45,7 +43,7 @@ class HistoricalNode:
     #: The node, policy and release aspects whose values for this interval are no longer in the event log.
     missing_aspects: Collection[Aspect]
 
-    def winning_write(self, aspect: Aspect[B]) -> Write[B] | None:
+    def winning_write[B](self, aspect: Aspect[B]) -> Write[B] | None:
         """Returns the winning write of an aspect, or None."""
         location = self.location
         return (
@@ -54,7 +52,7 @@ class HistoricalNode:
             else self.state_view.winner(Key(location.placement.domain, location.subject, aspect))
         )
 
-    def value(self, aspect: Aspect[B]) -> B | None:
+    def value[B](self, aspect: Aspect[B]) -> B | None:
         """Returns the value of an aspect, or None."""
         write = self.winning_write(aspect)
         return None if write is None else write.body()
@@ -103,7 +101,7 @@ def _derive_drift_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[T
         yield from compare_drift(old.drifts[-1] if old.drifts else None, new.drifts[0])
 
 
-def find_new_write(old: HistoricalNode, new: HistoricalNode, aspect: Aspect[B]) -> Write[B] | None:
+def find_new_write[B](old: HistoricalNode, new: HistoricalNode, aspect: Aspect[B]) -> Write[B] | None:
     """Returns an aspect's new winning write, or None if it is unchanged or was merely copied by a move."""
     write = new.winning_write(aspect)
     if new.location is None or write is None:

@@ -10,8 +10,6 @@ The token stores the domains as a Bloom filter with one hash function, which bou
 repeats some nodes.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """RPCs that create, update, delete and move nodes, and manage drift waivers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Outage reports: the changes made on both sides of a partition, the resulting conflicts, and unfinished work."""
 
-from __future__ import annotations
-
 from controller.features.outages.api import OutageService
 from controller.features.peers.api import ControllerService
 from controller.rpc.host import Host

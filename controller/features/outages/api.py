@@ -1,7 +1,5 @@
 """OutageService: lists a domain's outages and explains an outage. Responses list any known gaps in their data."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
 

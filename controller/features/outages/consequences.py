@@ -1,11 +1,8 @@
 """Finds the consequences of an outage: conflicts, unconfirmed writes and undelivered commands."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Mapping
-from typing import TypeVar
 
 from controller.features.conflicts.api import build_conflict_message
 from controller.fleet.audit.names import audit_resource_name
@@ -16,8 +13,6 @@ from federation.events.aspects import COMMAND, CONFLICT
 from federation.events.identifiers import Key, Origin, StreamId
 from federation.state.state import FederationState
 from souverix.v1 import outage_pb2
-
-T = TypeVar("T")
 
 #: Maximum number of entries in each list. The conflict, node and command list RPCs return the complete data.
 MAX_LISTED = 100
@@ -101,7 +96,7 @@ def _contains_event(event_ranges: Mapping[StreamId, range], key: Key, origin: Or
     return sequence in event_ranges.get(StreamId(key.domain, origin, key.aspect.lane), ())
 
 
-async def _iterate_cooperatively(items: Iterable[T]) -> AsyncIterator[T]:
+async def _iterate_cooperatively[T](items: Iterable[T]) -> AsyncIterator[T]:
     """Iterates over a copy of `items`, periodically yielding to other tasks, which may modify the original."""
     for index, item in enumerate(list(items)):
         if index % SLICE_ITEMS == 0:

@@ -4,8 +4,6 @@ Decisions normally come from audit entries. Audit entries are not replicated dow
 controllers are reconstructed from the values that they wrote.
 """
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Reads a domain's outages from the event log."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -12,8 +12,6 @@ At any other controller, arrival times also reflect delays on other links, so th
 This design is specific to Souverix.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial

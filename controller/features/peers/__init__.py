@@ -1,7 +1,5 @@
 """This controller's federation membership: bootstrap, sync sessions, bundles and signing keys."""
 
-from __future__ import annotations
-
 from controller.features.domains.lag_recorder import LagRecorder
 from controller.features.peers.api import ControllerService
 from controller.features.peers.bootstrap import Bootstrap

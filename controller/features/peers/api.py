@@ -1,7 +1,5 @@
 """ControllerService: this controller's status, peers and event streams."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing

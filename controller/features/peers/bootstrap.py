@@ -3,8 +3,6 @@
 Bootstrap runs whenever a replica becomes the leader, and skips records that already exist.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from functools import partial

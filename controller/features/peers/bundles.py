@@ -1,7 +1,5 @@
 """The bundle export and import RPCs, with progress reports and auditing. `controller/sync/bundle` handles the files."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -243,7 +241,7 @@ class BundleMethods(ServicePart):
 
     async def _import_volume(
         self, path: Path, caller: Caller, dry_run: DryRun | None, *, pause_rollouts: bool
-    ) -> AsyncGenerator[controller_pb2.ImportBundleResponse, None]:
+    ) -> AsyncGenerator[controller_pb2.ImportBundleResponse]:
         """Imports an uploaded volume into the log or into `dry_run`. Yields the progress, and then the result."""
         importer, check_only = self._create_importer(dry_run), dry_run is not None
 
@@ -577,7 +575,7 @@ class _Upload:
 
 
 @contextlib.asynccontextmanager
-async def _exclusive_operation(lock: asyncio.Lock, operation: str) -> AsyncGenerator[None, None]:
+async def _exclusive_operation(lock: asyncio.Lock, operation: str) -> AsyncGenerator[None]:
     """Runs the block while holding `lock`. Raises `ServiceError` if the lock is already held or disk I/O fails."""
     if lock.locked():
         raise ServiceError(

@@ -1,7 +1,5 @@
 """Records whether a child's state differs from this controller's, so that upstream controllers can report it."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from controller.fleet.twin.hops import Hop, get_mismatch_key, has_recorded_mismatch

@@ -3,8 +3,6 @@
 Levels and masters-of-record come from the replicated authority records. For leaders, see `leaders.py`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 

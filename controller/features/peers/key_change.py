@@ -1,7 +1,5 @@
 """Finishes a planned change of this controller's signing key (see `federation.writes.key_change`)."""
 
-from __future__ import annotations
-
 import base64
 
 from controller.fleet.audit.entries import write_audit

@@ -4,8 +4,6 @@ A peer names its leader when it opens a sync session. Only leaders have sessions
 session ends. A parent records each change of a child's leader, for the upstream controllers that have no such session.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from controller.auth.authorizer import MAX_ID_LENGTH

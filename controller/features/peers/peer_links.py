@@ -4,8 +4,6 @@ The state machine is in `controller/fleet/connectivity/peer_links.py`. It runs f
 closes, or while a transition is pending.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Recovers pruned values that have become current again (see `federation.writes.pruned_values`)."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from controller.replica.reconciler import Reconciler, ReconcileResult

@@ -5,8 +5,6 @@ completes authority transfers, and audits observed events. The `federation` pack
 committed state.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterator

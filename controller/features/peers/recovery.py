@@ -1,7 +1,5 @@
 """Drives recovery mode after a restore (see `controller.fleet.recovery`), and implements ConfirmMembership."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections import Counter

@@ -4,8 +4,6 @@ The service prepares this controller's next key, grants and revokes the keys of 
 root key rotations. It never needs a root private key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from controller.auth.caller import Caller

@@ -1,7 +1,5 @@
 """Describes a controller's position in the domain tree, for users who may have access to only some domains."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from controller.fleet.state_view import set_time

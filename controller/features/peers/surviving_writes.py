@@ -1,7 +1,5 @@
 """Lists the writes that other controllers signed on behalf of a controller, and that its revocation cannot void."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import aclosing
 

@@ -1,7 +1,5 @@
 """Lists batches of events that were received but not applied, and records decisions to accept or discard them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from controller.auth.caller import Caller

@@ -1,7 +1,5 @@
 """The RPCs that investigate and repair a state mismatch between this controller and a peer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing

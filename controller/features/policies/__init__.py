@@ -1,7 +1,5 @@
 """Policies, which declare the desired state of groups of nodes."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from controller.features.policies.api import PolicyMethods

@@ -1,7 +1,5 @@
 """PolicyService. See `controller/fleet/desired/effective.py` for how a node's policies are selected."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Sequence
 from contextlib import aclosing
 from functools import partial
@@ -132,7 +130,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         """Returns a policy that the caller may read or inherits. Raises `InvalidWrite` or `NotFound`."""
         return policy_pb2.GetPolicyResponse(policy=await self._get_visible(request.name, caller))
 
-    async def watch(self, request: Any, caller: Caller) -> AsyncGenerator[Any, None]:
+    async def watch(self, request: Any, caller: Caller) -> AsyncGenerator[Any]:
         """Yields the policies that the caller may read or inherits, then every change.
 
         Raises `InvalidWrite` or `NotFound` for an invalid request, and `ServiceError` if the resume token has expired.

@@ -1,7 +1,5 @@
 """Lets a plan use artifacts that are not written yet, because `apply` writes them together with the policy."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from typing import Any

@@ -3,8 +3,6 @@
 To limit the cost on a large fleet, only the sample of nodes chosen by `sampling.py` is read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

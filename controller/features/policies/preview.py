@@ -1,7 +1,5 @@
 """Computes the input values for a node's templates under hypothetical edits, without writing anything."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from controller.fleet.assignment.resolution import resolve_node_release

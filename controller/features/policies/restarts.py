@@ -5,8 +5,6 @@ the node acts only if a rendered file or a value that no template reads changes,
 `souverix.templates.comparison` determines in a subprocess.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Builds the API messages, blockers and warnings for a policy's revisions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from controller.features.rollouts.plan import format_name_list

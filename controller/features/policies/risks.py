@@ -1,7 +1,5 @@
 """Finds the risks of applying a policy edit to one node. Warnings include configuration keys, but never values."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 
 from google.protobuf.struct_pb2 import Struct

@@ -4,8 +4,6 @@ The read model shows which nodes a policy can select, and which nodes are equiva
 A plan reads one node from each group of equivalent nodes, up to a limit.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Hashable
 from itertools import chain

@@ -1,7 +1,5 @@
 """Finds the vulnerabilities that a policy edit fixes and introduces, and the severity limits that it exceeds."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 

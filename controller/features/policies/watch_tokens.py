@@ -7,8 +7,6 @@ the caller now inherits other policies.
 The digest extends the token's query, so a replica that does not know about the digest also treats the token as expired.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection
 

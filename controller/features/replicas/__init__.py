@@ -1,7 +1,5 @@
 """High availability: replica membership, liveness, content replication, and address advertisement."""
 
-from __future__ import annotations
-
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.local_log import is_shared
 from controller.features.replicas.api import ReplicaMethods

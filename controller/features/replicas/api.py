@@ -1,7 +1,5 @@
 """ReplicaService: lists and deletes this controller's replicas."""
 
-from __future__ import annotations
-
 from controller.auth.caller import Caller
 from controller.errors.exceptions import WriteOutcomeUnknown, partial_write
 from controller.eventlog.errors import LogError, OutcomeUnknown

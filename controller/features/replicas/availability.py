@@ -5,8 +5,6 @@ margins. For example, three replicas on a three-member etcd have two spare repli
 one failure.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time
@@ -68,7 +66,7 @@ class AvailabilityMonitor:
         try:
             async with asyncio.timeout(READ_TIMEOUT_S):
                 status = await self._read()
-        except (LogError, TimeoutError):
+        except LogError, TimeoutError:
             self._is_current = False
             self._unavailable_since_s = min(self._unavailable_since_s, time.monotonic())
             status = ListReplicasResponse(replicas=self._last_known.replicas)

@@ -1,7 +1,5 @@
 """`souverix-controller move-log`."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import os

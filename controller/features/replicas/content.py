@@ -1,7 +1,5 @@
 """ContentService: serves blobs, payloads, archive segments and store snapshots to this controller's other replicas."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing, suppress

@@ -10,8 +10,6 @@ The log keeps its nonce and incarnation, and fencing tokens keep increasing, so 
 agents.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Callable

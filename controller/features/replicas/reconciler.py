@@ -1,7 +1,5 @@
 """Advertises replica addresses and promotes etcd learners to voting members. Runs on the leader."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -6,8 +6,6 @@ that may have missed additions also scans the source's full index. All content i
 A starting replica that is far behind the log also downloads a snapshot of the state store.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Sequence

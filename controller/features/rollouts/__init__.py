@@ -1,7 +1,5 @@
 """Rollouts, which deliver policy revisions and jobs to nodes in waves, within a disruption budget."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from controller.features.rollouts.api import RolloutMethods

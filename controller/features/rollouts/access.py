@@ -1,7 +1,5 @@
 """Resolves the name of a rollout to the part that the caller may see or control."""
 
-from __future__ import annotations
-
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
 from controller.features.rollouts.counts import NODE_STATES, count_nodes

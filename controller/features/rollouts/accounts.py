@@ -5,8 +5,6 @@ earlier revision. In all functions, `domain_rollout` is the domain's rollout rec
 and `children` are its neighbors' records, and `parent` is None in a lead domain, which has a budget of its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 
 from controller.features.rollouts.budget import Account, Ledger, allocate_slots

@@ -1,7 +1,5 @@
 """RolloutService: gets, lists and watches the status of rollouts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Iterator
 from typing import Final

@@ -4,8 +4,6 @@ These nodes stay ready instead of being deferred, so that their wave does not pa
 `controller/fleet/assignment/backlog_holds.py` has the rules.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from controller.features.rollouts.nodes import NodeClass, RolloutSelection

@@ -24,8 +24,6 @@ This is an escrow scheme, similar to the bounded counter in Balegas et al., "Ext
 Databases for Enforcing Numeric Invariants" (SRDS 2015). The handling of holders is specific to Souverix.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -8,8 +8,6 @@ Invariant: the recorded counts can understate progress, but never failures. A do
 and its own nodes. It immediately records a failure, a slot transfer, and the start or end of a wave's updates.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from controller.features.rollouts.counts import ACTIVE, IN_PROGRESS, count_nodes

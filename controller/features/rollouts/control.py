@@ -1,7 +1,5 @@
 """ControlRollout: authorizes and records user actions on the rollout of a policy or job."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from controller.auth.caller import Caller

@@ -1,7 +1,5 @@
 """Sums and groups the node counts of waves."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

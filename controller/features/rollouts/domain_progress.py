@@ -4,8 +4,6 @@ Every status keeps rows of its own, so a common exception cannot hide a rare one
 become three named rows and one row for the other 297, and the only zone that is still updating is named too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

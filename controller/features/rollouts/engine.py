@@ -6,8 +6,6 @@ domain rollouts, and calls `decide` for them. The engine keeps no state for a fi
 it only when its policy changes or a node falls behind.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial

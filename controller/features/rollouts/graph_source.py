@@ -3,8 +3,6 @@
 Rollout records would not do: they omit domains that have not reported yet, and say nothing about individual nodes.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from controller.features.rollouts.access import takes_part

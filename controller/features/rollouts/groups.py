@@ -3,8 +3,6 @@
 The result comes from the read model, and decides which steps are proposed. Each step is checked again in its commit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """JobService: commands that the rollout engine runs once on each selected node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

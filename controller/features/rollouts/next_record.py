@@ -5,8 +5,6 @@ from there. The lead domain is the owner of the policy or job, or the top of an 
 manual link.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, pairwise

@@ -4,8 +4,6 @@ A large domain is re-evaluated twice a second, so this module reads only the rea
 policy status and steps form a class, which is evaluated once.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Sequence
 from functools import cache, lru_cache

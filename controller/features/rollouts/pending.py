@@ -1,7 +1,5 @@
 """Counts and explains the rollouts that have yet to start on a node."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Plans the rollout of a staged policy or a job: its waves, estimated duration and blockers."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from functools import cache, partial

@@ -3,8 +3,6 @@
 Prefetching writes nothing to the log. If it fails, the release is fetched when an update needs it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -19,8 +19,6 @@ A strategy is written for the whole fleet, so an air-gapped site may lack the no
 therefore picks a single canary from its earliest wave that has one, and passes a wave that has run out of nodes.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from controller.features.rollouts.counts import ACTIVE, FAILED, IN_PROGRESS, UNFINISHED, count_nodes

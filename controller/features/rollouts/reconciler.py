@@ -3,8 +3,6 @@
 Each domain updates its own nodes, and does not depend on other controllers as long as it has budget slots.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """RolloutService: explains a rollout domain by domain and node by node."""
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_right
 from collections import Counter

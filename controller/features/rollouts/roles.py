@@ -6,8 +6,6 @@ serving controller *stands in*: it tracks running steps, applies `on_failure`, a
 slot. A stand-in never writes the rollout record, so only the master-of-record allocates slots.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from controller.fleet.twin.hops import hops_between, is_continuous_link

@@ -1,7 +1,5 @@
 """A common view of policy and job rollouts, so that the engine can handle both the same way."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from controller.fleet.assignment.rules import id_or_empty

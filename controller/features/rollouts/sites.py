@@ -1,7 +1,5 @@
 """Reads, describes and acts on the results of a rollout's air-gapped sites, as of their last bundles."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from controller.features.rollouts.counts import count_nodes, sum_by_wave

@@ -4,8 +4,6 @@ Disconnected controllers can approve, stop and promote a revision concurrently, 
 The state is therefore derived from the current records alone, never from the previous state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NamedTuple
 

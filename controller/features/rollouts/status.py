@@ -5,8 +5,6 @@ A *share* is a descendant domain's part of a rollout. It has its own resource na
 filters, counts or status messages of other domains.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Drafts the steps that the engine has chosen. Each node is checked again, because its row may be stale."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

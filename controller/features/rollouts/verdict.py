@@ -4,8 +4,6 @@ Offline nodes do not delay a wave, and do not count as successes. Connected node
 a maintenance window, hold their wave until it has evidence of its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from controller.features.rollouts.counts import ACTIVE, FAILED, IN_PROGRESS, Counts, count_nodes

@@ -1,7 +1,5 @@
 """Describes the connected nodes that hold their wave, because their update cannot start yet."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from typing import Final

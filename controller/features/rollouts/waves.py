@@ -1,7 +1,5 @@
 """Validates a strategy, sorts nodes into its waves, and finds the nodes that can start an update."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Sequence
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Phased rotation of domain CAs and the root CA."""
 
-from __future__ import annotations
-
 from controller.features.rotation.api import RotationService
 from controller.features.rotation.follower import TrustFollower
 from controller.features.rotation.reconciler import RotationReconciler

@@ -5,8 +5,6 @@ its own, and a revocation or restore can remove a genuine one. The child therefo
 and the parent corrects the certificate if the report disagrees.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 

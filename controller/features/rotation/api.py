@@ -4,8 +4,6 @@ A domain's CA record has a single writer: the parent's controller, which also si
 automatic signing therefore never conflict, and a disconnected region can still rotate its zones' CAs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator

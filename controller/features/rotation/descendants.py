@@ -1,7 +1,5 @@
 """Tells users the current CAs of downstream domains, so that they reject a stolen controller at first contact."""
 
-from __future__ import annotations
-
 import functools
 
 from cryptography import x509

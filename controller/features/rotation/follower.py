@@ -1,7 +1,5 @@
 """Keeps this replica's root certificates and CA chain in sync with the event log."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

@@ -4,8 +4,6 @@ The log then lists the child's former CA, whose key has been deleted. The CA in 
 left the child. The child reports that CA under its signing key, and the parent's replacement certifies it again.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from copy import deepcopy
 

@@ -12,8 +12,6 @@ withdrawn at the start and cannot be rolled back to. A root rotation uses the sa
 for A's key that is signed by the new root. The state machine is specific to Souverix.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 from copy import deepcopy

@@ -3,8 +3,6 @@
 Every step is derived from the event log and the key store, so a new leader resumes where the previous leader stopped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

@@ -1,7 +1,5 @@
 """Aggregates a rotation's status from the progress reports of the controllers in its subtree. Performs no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from controller.fleet.state_view import StateView, get_authority_table

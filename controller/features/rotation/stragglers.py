@@ -1,7 +1,5 @@
 """Finds stragglers: the nodes, relays and users, or this controller itself, that are not ready for a rotation step."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Propagates a CA compromise from a moved domain to its successor, which uses the same CA key."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from controller.features.rotation import phases

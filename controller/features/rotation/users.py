@@ -4,8 +4,6 @@ User certificates can be issued offline, so the event log does not list them all
 log, so it survives restarts and failovers without being replicated to other controllers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

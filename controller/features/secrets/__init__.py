@@ -1,7 +1,5 @@
 """Manages the encryption keys for domain secrets. The secrets are delivered by `controller.pki.secret_delivery`."""
 
-from __future__ import annotations
-
 from controller.features.secrets.api import SecretService
 from controller.features.secrets.reconciler import SecretKeyReconciler
 from controller.rpc.host import Host

@@ -1,7 +1,5 @@
 """SecretService: provides the public keys for encrypting domain secrets, and lists the secrets in use."""
 
-from __future__ import annotations
-
 from functools import cache
 
 from controller.auth.caller import Caller

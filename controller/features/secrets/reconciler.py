@@ -4,8 +4,6 @@ Keys are created lazily, when a client requests a key from this or an upstream c
 replaced.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Software supply chain: artifacts, payloads, SBOMs and supply policies."""
 
-from __future__ import annotations
-
 from controller.features.supply.api import SupplyQueries
 from controller.features.supply.artifacts import ArtifactMethods, DocumentUploads, SupplyPolicyMethods
 from controller.features.supply.content_owners import ContentOwners

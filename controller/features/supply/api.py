@@ -1,7 +1,5 @@
 """Lists the nodes that run unverified software."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,12 +1,10 @@
 """Implements the artifact, supply policy and document upload RPCs. Verification is in `verifier.py`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import grpc
 
@@ -51,8 +49,6 @@ UPLOAD_TIMEOUT_S: Final = 120.0
 
 #: Size of the chunks in which a document is stored, in bytes.
 CHUNK_BYTES: Final = 128 * 1024
-
-_Parsed = TypeVar("_Parsed")
 
 
 class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
@@ -306,7 +302,7 @@ class DocumentUploads(ServicePart):
         return reference
 
 
-async def _parse_in_thread(document_kind: str, parse: Callable[[], _Parsed]) -> _Parsed:
+async def _parse_in_thread[Parsed](document_kind: str, parse: Callable[[], Parsed]) -> Parsed:
     """Parses a document in a worker thread. Raises `InvalidWrite`."""
     try:
         return await asyncio.to_thread(parse)

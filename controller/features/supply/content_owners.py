@@ -1,7 +1,5 @@
 """Gives a node's new domain access to the node's blobs after a move."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """Compares artifacts with the stored files, and records the result for `controller.fleet.supply.missing_content`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from functools import partial

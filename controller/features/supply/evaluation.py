@@ -1,7 +1,5 @@
 """Accumulates the requirements that an artifact's evidence proves, per platform. Used by `verdict.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Stateless validation of artifact and supply policy specs."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

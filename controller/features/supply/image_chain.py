@@ -4,8 +4,6 @@ A signature covers only that digest. The manifests, image IDs and layers in the 
 author.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from typing import Final
@@ -47,7 +45,7 @@ class ImageChainVerifier:
                 async with asyncio.timeout(READ_TIMEOUT_S):
                     digests = {spec.digest, content.digest, content.image_id}
                     documents = {digest: await self._read_document(domain, digest) for digest in digests}
-            except (PayloadError, OSError):
+            except PayloadError, OSError:
                 message = (
                     f"the image index, manifest or configuration for {platform} is not available on this controller"
                 )

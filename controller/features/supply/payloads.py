@@ -1,7 +1,5 @@
 """Transfers artifact content to and from users, nodes, relays and child controllers."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator

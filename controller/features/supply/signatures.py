@@ -1,7 +1,5 @@
 """Matches a signature to trusted signers, either by public key or by certificate chain."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -3,8 +3,6 @@
 A zone that trusts its region needs only the region's signed summary, not the SBOM or the build attestations.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Iterable

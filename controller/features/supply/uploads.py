@@ -1,7 +1,5 @@
 """Determines, records and audits which domain owns uploaded content."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import grpc

@@ -11,8 +11,6 @@ different digest makes it FAILED.
 The evidence formats are DSSE, in-toto and SLSA. The rules for combining evidence are specific to Souverix.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from types import MappingProxyType

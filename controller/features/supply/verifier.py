@@ -4,8 +4,6 @@ A domain's master-of-record verifies an artifact when it is written, when the do
 its verdict expires. Verdicts are replicated, so they remain available to a disconnected zone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tunnels to nodes, for log streaming and port forwarding."""
 
-from __future__ import annotations
-
 from controller.features.tunnels.api import TunnelService
 from controller.rpc.host import Host
 from souverix.agent.v1 import tunnel_link_pb2

@@ -1,7 +1,5 @@
 """TunnelService: relays tunnels that are opened by this controller's clients or forwarded by its parent."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections import Counter
@@ -80,7 +78,7 @@ class TunnelService(ServicePart):
 
     async def attach_tunnel(
         self, requests: AsyncIterator[tunnel_link_pb2.AttachTunnelRequest], caller: Caller
-    ) -> AsyncGenerator[tunnel_link_pb2.AttachTunnelResponse, None]:
+    ) -> AsyncGenerator[tunnel_link_pb2.AttachTunnelResponse]:
         """Accepts the next hop's connection for a pending tunnel. Without TLS, the tunnel ID is its only credential.
 
         Raises `ServiceError` (converted from `TunnelError`) if the request does not match a pending tunnel.
@@ -131,7 +129,7 @@ class TunnelService(ServicePart):
 
     async def _serve_caller(
         self, requests: AsyncIterator[Any], caller: Caller, target: str, response: Callable[..., Any]
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         """Opens a tunnel for a client's RPC, and streams the node's responses back."""
         with _convert_tunnel_errors():
             first_request = await read_first_request(requests)

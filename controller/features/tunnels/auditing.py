@@ -1,7 +1,5 @@
 """Writes audit entries when a tunnel opens and closes."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

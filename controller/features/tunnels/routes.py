@@ -1,7 +1,5 @@
 """Authorizes tunnels and selects their next hop. Every controller on the route does so independently."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from grpc import StatusCode

@@ -33,8 +33,6 @@ older than the baseline is ignored. Unstaged policies therefore need no per-node
 These rules are specific to Souverix.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from functools import cache, cached_property
 

@@ -11,8 +11,6 @@ An edit of a held value is held too. Everything else continues, including the co
 interrupted link. An administrator can lift the holds for selected nodes, which a `BacklogLift` record then remembers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 

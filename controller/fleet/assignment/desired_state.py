@@ -3,8 +3,6 @@
 Only the node's assigned state is ever delivered, and only after it has passed the safety checks in `guard.py`.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Iterator, Mapping
 from copy import deepcopy

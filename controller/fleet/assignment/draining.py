@@ -10,8 +10,6 @@ log, and survives failovers and reconnections. Second, the node either confirms 
 returns to its state before the step, or reports that it has started, and the step continues.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from controller.fleet.assignment.assigned import AssignedNode

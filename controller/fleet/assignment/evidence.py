@@ -4,8 +4,6 @@ Only information from after the start of the step is used. Nodes report only cha
 considered current once the node has been connected long enough to report a change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import Final

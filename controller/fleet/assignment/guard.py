@@ -4,8 +4,6 @@ A component that fails a check is *guarded*: it is omitted from the node's spec 
 components are not affected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from copy import deepcopy
 from typing import NamedTuple

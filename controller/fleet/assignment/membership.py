@@ -8,8 +8,6 @@ The exception is a running node that a retag adds to a policy. That node is serv
 and the rollout updates it in a step like any other late node: in wave order, within the budget, and counting a failure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from copy import deepcopy
 from typing import Any

@@ -7,8 +7,6 @@ stays healthy, which says nothing about the version.
 Such a node belongs to the last wave, and its success is never evidence for the revision.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 

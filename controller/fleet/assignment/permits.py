@@ -9,8 +9,6 @@ If the group stops allowing a change that a hook is postponing or that the node 
 from the permit. The node then cancels the change, unless it has started. The permit itself is returned as usual.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final

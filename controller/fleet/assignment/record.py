@@ -1,7 +1,5 @@
 """Reads, writes and summarizes a node's assignment record."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
 from typing import Final

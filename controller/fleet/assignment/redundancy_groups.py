@@ -14,8 +14,6 @@ leader knows about every change that its predecessor allowed.
 A group consists of the nodes that one controller serves, so the check needs no other controller.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Container, Iterable
 from typing import Final, NamedTuple
 

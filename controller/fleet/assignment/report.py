@@ -1,7 +1,5 @@
 """Compares a node's latest report with the components that the node is expected to run."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from itertools import product

@@ -1,7 +1,5 @@
 """Resolves a component version to the release that a node should install."""
 
-from __future__ import annotations
-
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.record import owner_domain
 from controller.fleet.desired.effective import EffectiveState, GovernedField, get_declared_versions

@@ -15,8 +15,6 @@ components in doubt. This module reads the record, and `restore_review.py` write
 This design is specific to Souverix.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 

@@ -11,8 +11,6 @@ A *loss* is a restore, a rebuild or a detected rollback of the controller. Each 
 A loss that voids a thief's writes holds nothing, because undoing those writes is its purpose.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from copy import deepcopy
 

@@ -1,7 +1,5 @@
 """Chooses which revision of a staged policy a node should run."""
 
-from __future__ import annotations
-
 from controller.fleet.revisions.history import PolicyHistory, Revision
 
 

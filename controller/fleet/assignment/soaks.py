@@ -12,8 +12,6 @@ The updater service enforces the invariant too, because a controller can be unaw
 start just before the node reports the previous step's soak. Such a step is postponed, and does not time out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import UTC, datetime
 from itertools import dropwhile, islice

@@ -5,8 +5,6 @@ until its revision is stable. A step that a hook or an earlier soak postpones ha
 `draining.py` and `soaks.py`).
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Final
 

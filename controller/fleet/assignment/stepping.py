@@ -3,8 +3,6 @@
 These functions modify `AssignedNode.record`. The caller checks waves, freezes and connectivity, and writes the record.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Advances a node's steps based on its latest report."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple, cast
 

@@ -1,7 +1,5 @@
 """The configurable weights and thresholds of the attention queue."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,16 +1,12 @@
 """Signals through which controller components report their health to the attention queue without depending on it."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from controller.fleet.attention.rules import Severity
-
-S = TypeVar("S")
 
 
 class Signals:
@@ -26,11 +22,11 @@ class Signals:
         for listener in self.listeners:
             listener()
 
-    def provide(self, signal_type: type[S], provider: Callable[[], Iterable[S]]) -> None:
+    def provide[S](self, signal_type: type[S], provider: Callable[[], Iterable[S]]) -> None:
         """Registers a provider. `provider` returns the provider's current signals and must not block."""
         self._providers[signal_type].append(provider)
 
-    def read(self, signal_type: type[S]) -> Iterator[S]:
+    def read[S](self, signal_type: type[S]) -> Iterator[S]:
         """Yields the current signals from every provider of `signal_type`."""
         for provider in self._providers[signal_type]:
             yield from provider()

@@ -13,8 +13,6 @@ previous version, so that a planned rollback passes too.
 This design is specific to Souverix.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final

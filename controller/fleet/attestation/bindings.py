@@ -1,7 +1,5 @@
 """TPM bindings, which tie a node to the keys in its TPM."""
 
-from __future__ import annotations
-
 from cryptography.hazmat.primitives.asymmetric.ec import SECP256R1, EllipticCurvePublicKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 

@@ -4,8 +4,6 @@ A boot rule is encoded as a register rule with no allowed values, so a controlle
 closed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 

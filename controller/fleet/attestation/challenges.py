@@ -4,8 +4,6 @@ A challenge can be answered once, for a limited time, and only on the connection
 on the monotonic clock.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, replace

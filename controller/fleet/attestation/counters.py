@@ -4,8 +4,6 @@ The TPM clock can go backwards after a power loss, but the boot count then incre
 cleared TPM has a different key.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Final
 

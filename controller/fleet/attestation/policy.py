@@ -4,8 +4,6 @@ A subdomain can tighten the policy but never relax it. The rules and pinned regi
 the shortest durations and the most severe failure action.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from datetime import timedelta

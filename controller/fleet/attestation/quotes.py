@@ -2,8 +2,6 @@
 attestation key.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Final
 

@@ -4,8 +4,6 @@ A change in state or findings is always recorded. An unchanged verification is r
 lifetime, so that other controllers know that it is still current. Times are in milliseconds since the epoch.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Final
 

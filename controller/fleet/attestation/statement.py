@@ -3,8 +3,6 @@
 Like a TPM PCR, a register starts at zero and is extended with each measured part, so its value cannot be chosen freely.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Callable

@@ -4,8 +4,6 @@ VERIFIED only means that the node's last statement satisfied the policy. It does
 uncompromised.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Final
 

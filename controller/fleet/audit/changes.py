@@ -1,7 +1,5 @@
 """Computes a field-level diff of two records for the audit log, with long values truncated and secrets redacted."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re
@@ -106,7 +104,7 @@ def _diff_scalars(format_value: Callable[[Any], str], path: str, old: Any, new: 
     if PREFIX in old_text or PREFIX in new_text:
         old_text, new_text = _SECRET.sub(HIDDEN, old_text), _SECRET.sub(HIDDEN, new_text)
     if len(path) + len(old_text) + len(new_text) > MAX_VALUE_CHARS:
-        common_prefix_length = sum(takewhile(bool, map(eq, old_text, new_text)))
+        common_prefix_length = sum(takewhile(bool, map(eq, old_text, new_text, strict=False)))
         start = max(0, common_prefix_length - _LEAD_CHARS)
         path, old_text, new_text = (
             truncate_value(path),

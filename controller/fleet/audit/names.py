@@ -1,7 +1,5 @@
 """Canonical resource names in audit entries, and the short forms that users can search by."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Maps actions to the verbs shown in the audit log. RPCs declare their verbs in the schema (`options.proto`)."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Reads and builds the requests to cancel a command in one domain, for all of its targets or for single nodes."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from controller.fleet.state_view import StateView

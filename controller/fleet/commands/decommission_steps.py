@@ -1,7 +1,5 @@
 """Decommissioning steps that the controller asks the node to run."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from google.protobuf.json_format import MessageToDict

@@ -13,8 +13,6 @@ all of its deliveries advance, oldest first. A command with few targets can ther
 targets without changing the order at any node. This design is specific to Souverix.
 """
 
-from __future__ import annotations
-
 import enum
 import heapq
 from collections import Counter

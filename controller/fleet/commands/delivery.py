@@ -5,8 +5,6 @@ from PENDING. Once a command may have been sent, only the node's answer can end 
 leads from DISPATCHED back to PENDING.
 """
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Validates a new command and builds its records, one for each domain that has targets."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 

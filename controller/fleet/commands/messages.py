@@ -1,7 +1,5 @@
 """Converts commands and deliveries to and from protobuf messages, and builds the API view of a command."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping

@@ -9,8 +9,6 @@ A job selects its nodes later, and cannot record a reset for each. Its commands 
 latest reset with the job's creation time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

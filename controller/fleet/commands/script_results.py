@@ -1,7 +1,5 @@
 """Limits the size of script results, and removes their output for readers who may not see it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from controller.fleet.state_view import StateView

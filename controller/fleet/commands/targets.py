@@ -1,7 +1,5 @@
 """Finds the target nodes of a command, and the controller that delivers to them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from controller.fleet.node_flags import IS_HOME

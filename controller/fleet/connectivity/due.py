@@ -4,8 +4,6 @@ sustained latency changes.
 The functions operate on the columns of `controller.fleet.connectivity.table`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any

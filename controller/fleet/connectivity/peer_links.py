@@ -7,8 +7,6 @@ never been up. After its first sync, a healthy link only writes records for peri
 Callers pass times in monotonic seconds. A time of None means "never".
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable
 from dataclasses import dataclass

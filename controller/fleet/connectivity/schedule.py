@@ -1,7 +1,5 @@
 """Computes when the next scheduled connection of a controller or node is due, and when it becomes overdue."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from google.protobuf.duration_pb2 import Duration

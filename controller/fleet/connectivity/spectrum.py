@@ -4,8 +4,6 @@ The modes are defined by the requirements. Evidence that has no transition for t
 and `due.py` collect the evidence.
 """
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 from typing import Annotated, Final

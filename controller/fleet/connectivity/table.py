@@ -4,8 +4,6 @@ Each node has one row. A sweep checks all rows for timeouts (see `due.py`), and 
 is needed. Callers pass times in monotonic seconds. NaN means "never" or "not measured".
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, fields

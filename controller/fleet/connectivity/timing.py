@@ -4,8 +4,6 @@ The interval grows with the node count, so that heartbeats use a bounded share o
 same approach with `max_heartbeats_per_second`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from controller.fleet.connectivity.spectrum import Thresholds

@@ -5,8 +5,6 @@ the change must be expected to finish in time. An emergency command, or an excep
 constraints, as well as the freezes of domains in which its author has a role.
 """
 
-from __future__ import annotations
-
 import statistics
 import sys
 from collections.abc import Iterable, Iterator, Sequence

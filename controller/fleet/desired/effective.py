@@ -20,8 +20,6 @@ Merging the current revisions gives the desired state. Merging the revisions tha
 assigned state (`controller.fleet.assignment`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 "Software" covers component versions, additions and removals, but not configurations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Traces each key of a merged configuration back to the declaration that sets it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 The caller supplies the function that issues certificates, and writes the resulting records.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """Errors raised during enrollment and certificate renewal."""
 
-from __future__ import annotations
-
 from federation.errors import FederationError, WrongState
 from souverix.trust.errors import CertificateRejected
 

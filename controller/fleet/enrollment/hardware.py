@@ -4,8 +4,6 @@ A list entry is stored in the domain where its node will be placed. Subdomains i
 hardware key requirement.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime

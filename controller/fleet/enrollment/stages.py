@@ -1,7 +1,5 @@
 """The enrollment state machine. An enrollment starts when a machine presents a valid token."""
 
-from __future__ import annotations
-
 import enum
 from typing import Final
 

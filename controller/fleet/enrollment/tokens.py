@@ -4,8 +4,6 @@ A token has the form DOMAIN.ID.SECRET. The log stores only a hash of the secret.
 hash needs no salt.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re

@@ -4,8 +4,6 @@ The TPM has already proved possession of its keys. Each TPM has its own enrollme
 cannot overwrite each other's requests, and an approval always applies to one specific endorsement key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass

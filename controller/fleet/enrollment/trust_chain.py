@@ -2,8 +2,6 @@
 each step.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ A *gauge* is a measurement with a numeric value: battery charge, link quality, a
 that is a number. Other component values, such as a role or an expiry date, are state.
 """
 
-from __future__ import annotations
-
 import math
 from copy import deepcopy
 from typing import Final

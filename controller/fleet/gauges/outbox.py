@@ -5,8 +5,6 @@ the node's last published report was committed. The schedule is thus a function 
 it without any handover. Times are in milliseconds since the epoch.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice

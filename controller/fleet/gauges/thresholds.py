@@ -4,8 +4,6 @@ A gauge that crosses one of them can change drift, compliance, an attention item
 not held. A feature that adds such a threshold must add it here too.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple

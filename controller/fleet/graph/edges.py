@@ -1,7 +1,5 @@
 """An index of the fleet graph's declared edges, by source and target vertex."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from controller.fleet.graph.vertices import (

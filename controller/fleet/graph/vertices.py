@@ -3,8 +3,6 @@
 Enum values match `souverix/v1/graph.proto`.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Tracks a node's progress through the decommissioning checklist."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -6,11 +6,9 @@ therefore cannot undo the operator's decision, and reports from replaced hardwar
 The transition table is in `controller/fleet/lifecycle/stages.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Final, NamedTuple, TypeVar
+from typing import Annotated, Final, NamedTuple
 
 from google.protobuf.message import Message
 
@@ -25,8 +23,6 @@ from federation.events.identifiers import Aspect, Key
 from souverix.formatting import enum_field_name
 from souverix.settings.declaration import one_of
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2
-
-M = TypeVar("M", bound=Message)
 
 #: Whether the controller performs a lifecycle transition automatically or leaves it to an operator.
 AUTOMATIC = "automatic"
@@ -117,7 +113,7 @@ def read_lifecycle_evidence(
     """
     effective_hlc = committed_state(state_view).effective_hlc
 
-    def read_with_timestamp(aspect: Aspect, empty: M) -> tuple[M, int]:
+    def read_with_timestamp[M: Message](aspect: Aspect, empty: M) -> tuple[M, int]:
         key = Key(domain, subject, aspect)
         write = state_view.winner(key)
         return (write.body(), effective_hlc(key, write)) if write is not None else (empty, 0)

@@ -1,7 +1,5 @@
 """Quarantines nodes with high drift or failed health, according to their domain's `QuarantineRules`."""
 
-from __future__ import annotations
-
 import enum
 import math
 from typing import Final

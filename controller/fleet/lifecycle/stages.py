@@ -4,8 +4,6 @@ A stage is either a phase or a substate of a phase, such as scheduled versus uns
 emergency decommissioning. Connectivity is tracked separately, in `controller/fleet/connectivity/spectrum.py`.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Final, cast
 

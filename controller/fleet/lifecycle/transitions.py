@@ -3,8 +3,6 @@
 The transition table is in `controller/fleet/lifecycle/stages.py`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

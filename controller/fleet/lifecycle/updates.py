@@ -4,8 +4,6 @@ These phases are for display only. They are never written to the log, where they
 Code that acts on a node must use the recorded state.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from controller.fleet.lifecycle.stages import LifecycleStage

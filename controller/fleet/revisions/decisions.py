@@ -12,8 +12,6 @@ because a local stop can outlast its revision.
 The functions that change decisions return a `DecisionLogDraft` for the caller to write.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple

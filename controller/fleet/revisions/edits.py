@@ -1,7 +1,5 @@
 """Records policy edits as revisions, and prunes the revision history."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Final
 

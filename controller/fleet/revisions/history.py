@@ -19,8 +19,6 @@ the fleet's stable revision is the target in the meantime. The site's own stable
 passed the site's waves.
 """
 
-from __future__ import annotations
-
 import copy
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -43,7 +41,7 @@ from federation.events.aspects import (
     SITE_CLEARANCE,
 )
 from federation.events.codec import Write
-from federation.events.identifiers import Aspect, B, Key
+from federation.events.identifiers import Aspect, Key
 from federation.events.merge import Siblings
 from federation.rules.authority import AuthorityTable
 from federation.state.scan import StateScan
@@ -694,12 +692,12 @@ class _ReadRecorder:
         self.inputs = _HistoryInputs(self.authority, owner, domain)
         self._state_view = state_view
 
-    def siblings(self, key: Key[B]) -> Siblings[B]:
+    def siblings[B](self, key: Key[B]) -> Siblings[B]:
         """See `StateView.siblings`."""
         siblings = self.inputs.siblings[key] = self._state_view.siblings(key)
         return siblings
 
-    def winner(self, key: Key[B]) -> Write[B] | None:
+    def winner[B](self, key: Key[B]) -> Write[B] | None:
         """See `StateView.winner`."""
         winner = self._state_view.winner(key)
         if len(self.siblings(key)) > 1:

@@ -16,8 +16,6 @@ Holds are derived when a history is read, and are not copied by the edit. They t
 concurrent with the pause, or that was awaiting approval.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -9,8 +9,6 @@ A site normally starts a rollout only once it is stable. Two *clearances* take t
 - A site clears a rollout that has passed the site's own waves.
 """
 
-from __future__ import annotations
-
 from controller.fleet.revisions.decisions import RolloutId
 from controller.fleet.state_view import StateView, timestamp
 from federation.events.aspects import SITE_CLEARANCE

@@ -5,8 +5,6 @@ expiry apply. Enforcement must never depend on the winning value alone, because 
 value.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace

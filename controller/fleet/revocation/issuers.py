@@ -4,8 +4,6 @@ Expired revocations still count, because a command can wait for longer than its 
 certificate, its expiry and an ordinary CA rotation change nothing.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

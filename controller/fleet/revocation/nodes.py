@@ -1,7 +1,5 @@
 """Builds revocations for decommissioned nodes, and checks whether a node's certificates are revoked."""
 
-from __future__ import annotations
-
 from controller.fleet.revocation.entries import read_revocation
 from controller.fleet.revocation.targets import (
     COLLECTION,

@@ -7,8 +7,6 @@ A revocation expires once the revoked certificates have expired. If the request 
 known. An identity's certificates and a certificate's renewals last at most `MAX_LEAF_LIFETIME`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """User actions on a policy rollout: approve, pause, resume, abort, retry, promote and undo."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 

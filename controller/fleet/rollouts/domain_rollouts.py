@@ -1,7 +1,5 @@
 """A domain rollout is one domain's part in the rollouts of one policy or job."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 

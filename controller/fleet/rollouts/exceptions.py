@@ -7,8 +7,6 @@ A domain has at most one exception for each policy or job, and a new one replace
 An exception can also name redundancy groups whose limit it lifts. Neither kind of exception implies the other.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from controller.fleet.desired.change_rules import ConstraintLevel, get_inherited_constraints, get_inherited_freezes

@@ -3,8 +3,6 @@
 Each domain checks the conditions against its local state, so the order in which records are replicated does not matter.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from controller.fleet.desired.change_rules import ConstraintLevel

@@ -1,7 +1,5 @@
 """Reads jobs, and checks the approval and the constraints that can delay them."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Final, NamedTuple
 

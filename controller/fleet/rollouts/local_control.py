@@ -1,7 +1,5 @@
 """A subtree's decisions about an inherited rollout: pause, abort, resume and retry. `decisions.py` stores them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from controller.fleet.revisions import decisions

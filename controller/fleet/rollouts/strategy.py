@@ -1,7 +1,5 @@
 """The settings of a rollout strategy, with their defaults."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from souverix.v1.rollout_pb2 import RolloutStrategy

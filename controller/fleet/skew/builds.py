@@ -4,8 +4,6 @@ A controller writes the record in its own domain, so links and bundles carry it 
 with. The record changes only with an upgrade or a rollback.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

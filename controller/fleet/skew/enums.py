@@ -1,7 +1,5 @@
 """The base class for enums whose values are read from replicated records."""
 
-from __future__ import annotations
-
 import enum
 from typing import Self
 

@@ -1,7 +1,5 @@
 """Finds the stored records that this controller must act on, but does not fully understand."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from federation.events.aspects import COMMAND, COMMAND_CANCEL, DECLARED, DELIVERY, EXISTENCE

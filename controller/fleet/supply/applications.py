@@ -1,7 +1,5 @@
 """Interprets node reports about applications, which are components that the desired state can add and remove."""
 
-from __future__ import annotations
-
 from souverix.settings.applications import MAX_APPLICATIONS, PURGED, REMOVALS, is_updater_satisfied
 from souverix.v1 import drift_pb2, node_pb2
 

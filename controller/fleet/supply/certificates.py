@@ -3,8 +3,6 @@
 Verification is offline. Host names and revocation status are not checked.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from datetime import UTC, datetime

@@ -2,8 +2,6 @@
 rendered files.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Final
 

@@ -5,8 +5,6 @@ own the content have access. A domain also gains access through an artifact decl
 provided that the declaring domain's subtree contains an owner or the controller that stores the content.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from controller.fleet.state_view import exists

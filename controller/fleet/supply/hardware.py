@@ -4,8 +4,6 @@ A field with no registered value is compared with the first value that the node 
 on nodes that joined with a token.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from souverix.v1 import node_pb2, observation_pb2, supply_chain_pb2

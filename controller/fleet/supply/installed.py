@@ -3,8 +3,6 @@
 A version string proves nothing, so a component is only verified if its measured digest belongs to a verified release.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from typing import Final, NamedTuple

@@ -11,8 +11,6 @@ An air-gapped site stores the payloads of its bundles like uploads. If it loses 
 payload is missing only while the site needs it, because bundles carry no other payloads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from controller.fleet.state_view import StateView, exists, get_authority_table

@@ -1,7 +1,5 @@
 """Finds candidate base files for a delta download: other releases of the same component and platform."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from controller.fleet.state_view import exists

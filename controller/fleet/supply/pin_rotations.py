@@ -1,7 +1,5 @@
 """Collects the pin rotations to send to a domain's nodes. Controllers only forward these documents."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from controller.fleet.state_view import StateView

@@ -1,7 +1,5 @@
 """Selects the release content that matches a node's platform."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from controller.fleet.state_view import StateView

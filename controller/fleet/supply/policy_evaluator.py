@@ -4,8 +4,6 @@ The check reads only replicated state: an artifact in the domain or an ancestor,
 policy behind that verdict. Any controller can therefore evaluate it synchronously, even while disconnected.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 from typing import Final, NamedTuple

@@ -9,8 +9,6 @@ After they sync, 2.0 resolves to A everywhere. The zone's declarations of 2.0 ar
 because their author may have meant B.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache

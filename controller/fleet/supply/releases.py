@@ -1,7 +1,5 @@
 """Resolves releases for individual nodes: builds the message sent to a node, and finds a release by measured digest."""
 
-from __future__ import annotations
-
 import base64
 import json
 from typing import Final, NamedTuple

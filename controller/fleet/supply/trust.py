@@ -4,8 +4,6 @@ Policies are merged from the root down. The strictest enforcement mode applies, 
 A subdomain can always add requirements, but can only add signers if no ancestor has closed the signer list.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Artifact verification results, and the controller keys that sign verification summaries."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Derives a node's compliance from its drift, as the fraction of policy rules that the node satisfies."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import cache
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Compares a node's reported components with their specs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 

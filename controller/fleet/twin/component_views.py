@@ -4,8 +4,6 @@ The top-level version is that of the *primary* component: the component that mat
 else the node's only component. Top-level versions are never stored, and must not be used to decide what a node runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Final
 

@@ -4,8 +4,6 @@ The recorded state is shown as current only while the node's controller is reach
 known state, along with the time at which the controller became unreachable.
 """
 
-from __future__ import annotations
-
 from controller.fleet.connectivity.schedule import get_node_schedule
 from controller.fleet.connectivity.table import LinkMeasurements
 from controller.fleet.state_view import (

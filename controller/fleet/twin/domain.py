@@ -1,7 +1,5 @@
 """Builds the `Domain` API resource. Aggregates over a domain's nodes are computed in `controller/readmodel`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from controller.fleet.domain_rules import (

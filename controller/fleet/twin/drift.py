@@ -10,8 +10,6 @@ delayed (`can_delay_changes`). This does not depend on whether a window is open,
 Upstream of an air gap, every change is delayed.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass

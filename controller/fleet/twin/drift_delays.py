@@ -3,8 +3,6 @@
 The messages never quote the reason for a pause or abort, which can mention nodes that the caller is not allowed to see.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from controller.fleet.assignment.assigned import AssignedNode

@@ -1,7 +1,5 @@
 """Determines when the declarations behind a node's drift took effect. Times are in milliseconds since the epoch."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from controller.fleet.assignment.record import Assignment

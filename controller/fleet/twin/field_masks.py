@@ -1,15 +1,11 @@
 """Validates and applies field masks for reads (AIP-157) and updates (AIP-134)."""
 
-from __future__ import annotations
-
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.field_mask_pb2 import FieldMask
 from google.protobuf.message import Message
 
 from federation.errors import InvalidField, InvalidWrite
-
-M = TypeVar("M", bound=Message)
 
 #: Maximum number of paths in a mask. No API message has more fields than this.
 MAX_PATHS = 128
@@ -26,7 +22,7 @@ def check_mask(mask: FieldMask, message: type[Message], field: str) -> None:
             _check_path(path, message, field)
 
 
-def apply_read_mask(mask: FieldMask, message: M) -> M:
+def apply_read_mask[M: Message](mask: FieldMask, message: M) -> M:
     """Returns the part of `message` that a validated mask selects. An empty mask selects all fields."""
     if not mask.paths or "*" in mask.paths:
         return message
@@ -42,7 +38,7 @@ def apply_read_mask_in_place(mask: FieldMask, message: Message) -> None:
         message.CopyFrom(masked_message)
 
 
-def apply_update_mask(mask: FieldMask, old: M, new: M) -> M:
+def apply_update_mask[M: Message](mask: FieldMask, old: M, new: M) -> M:
     """Returns a copy of `old` with the fields in a validated mask taken from `new`. Masked fields unset in `new` are
     cleared.
 

@@ -1,7 +1,5 @@
 """Stateless validation of the formats and limits of fields in fleet and policy requests."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 

@@ -19,8 +19,6 @@ standby has no links of its own, and gives its leader the same time.
 This design is specific to Souverix.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Callable, Iterable, Sequence

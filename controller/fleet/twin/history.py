@@ -4,8 +4,6 @@ The history is built from the log one commit at a time, so replaying the log rep
 until the store has saved them, or permanently if there is no store.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from operator import itemgetter
@@ -14,7 +12,7 @@ from controller.fleet.state_view import get_subject_domains
 from controller.fleet.twin.updates import is_installation
 from federation.events.aspects import ATTESTATION, LOCAL_EVENT
 from federation.events.codec import Write
-from federation.events.identifiers import Aspect, B, Key
+from federation.events.identifiers import Aspect, Key
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 
@@ -65,7 +63,7 @@ class Histories:
             if len(transitions) > TRIM_THRESHOLD:
                 transitions[:] = trim_transitions(transitions)
 
-    def get_transitions(self, subject: str, aspect: Aspect[B]) -> list[Write[B]]:
+    def get_transitions[B](self, subject: str, aspect: Aspect[B]) -> list[Write[B]]:
         """Returns a subject's transitions for one aspect, in chronological order."""
         stamped_writes = [
             (self._state.effective_hlc(Key(domain, subject, aspect), write), write)

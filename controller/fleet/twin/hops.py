@@ -4,8 +4,6 @@ Both ends of a link record its state in the child's domain (`souverix.internal.v
 record from the nearer end, whose events still reach this controller while the link is down.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final, NamedTuple
 

@@ -9,8 +9,6 @@ the node reports that it is fixed. For example, an offline node that was healthy
 `health = UNKNOWN AND drift.state = DRIFTING`.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from controller.fleet.state_view import set_time

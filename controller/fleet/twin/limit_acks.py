@@ -5,8 +5,6 @@ other limit. After applying new limits and publishing the affected reports, it w
 That event is in the same stream as the reports, so no peer applies it before them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import filterfalse
 from typing import Final

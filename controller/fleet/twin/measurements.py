@@ -4,8 +4,6 @@ A field is a measurement if the API schema marks it with the `measured` option. 
 an unknown field from a newer release, is treated as a change in the node's state.
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 from collections.abc import Callable

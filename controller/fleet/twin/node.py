@@ -3,8 +3,6 @@
 All values are read through `StateView`, so the result of a dry run can be shown too.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -10,8 +10,6 @@ Neither does a restored air-gapped controller, until its recovery has ended. Its
 so it cannot correct them before a bundle from its parent has returned them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 
 from federation.events.aspects import REPORT_STALL

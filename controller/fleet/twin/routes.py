@@ -5,8 +5,6 @@ dominate its cost, although the records rarely change. Nothing that depends on t
 so the cache never delays a status.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

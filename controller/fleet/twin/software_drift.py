@@ -1,7 +1,5 @@
 """Compares a component's installed version and content with its desired release."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from controller.fleet.supply.installed import CORRUPT_DIGEST, ContentMatch, InstalledComponent, compare_content

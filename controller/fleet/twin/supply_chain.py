@@ -1,7 +1,5 @@
 """Populates the part of a twin that describes the provenance of the node's software and firmware."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from controller.fleet.supply.certificates import describe_chain

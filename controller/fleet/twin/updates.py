@@ -1,7 +1,5 @@
 """Builds a node's update history, starting from its factory firmware, and its last known good state."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from controller.fleet.supply.installed import list_installed_components, verify_component

@@ -4,8 +4,6 @@ This module validates limits, selects the limit for each value, and computes how
 Drift is computed in `drift.py`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import re
@@ -203,5 +201,5 @@ def _parse_date_ms(text: str) -> int | None:
     try:
         moment = datetime.fromisoformat(text.strip())
         return int((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp() * 1000)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None

@@ -4,8 +4,6 @@ The relay is not trusted. A batch is only applied if it is entirely valid and si
 buffered batch does not affect the node's connectivity mode or last-seen time.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from controller.auth.client_identity import get_current_client

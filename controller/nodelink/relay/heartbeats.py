@@ -4,8 +4,6 @@ Each node index in the relay stream maps to a link and a row in the connectivity
 vectorized table update, and writes no event.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import numpy.typing as npt
 

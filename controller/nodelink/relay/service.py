@@ -2,8 +2,6 @@
 `NodeLinkService`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -85,7 +83,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
 
     async def Connect(  # noqa: N802 name defined by the gRPC service
         self, request_iterator: AsyncIterator[Request], context: Any
-    ) -> AsyncGenerator[Response, None]:
+    ) -> AsyncGenerator[Response]:
         """Serves one relay's stream."""
         try:
             journal = await self._link_manager.require_journal()

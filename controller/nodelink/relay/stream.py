@@ -3,8 +3,6 @@
 `AgentSession` handles each node's frames, just as it does for a directly connected node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import time
@@ -303,7 +301,7 @@ class RelayStream:
         self._wake_sender.set()
         self._has_capacity.set()
 
-    async def frames(self) -> AsyncGenerator[Response, None]:
+    async def frames(self) -> AsyncGenerator[Response]:
         """Yields outgoing messages until the stream ends. Checks the lease immediately before each message."""
         self._task = asyncio.current_task()
         try:

@@ -4,8 +4,6 @@ The session is independent of the transport: it reads frames from any iterator a
 can therefore run on the agent's own gRPC stream or on a multiplexed relay stream.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets
@@ -127,7 +125,7 @@ class AgentSession:
         self._rtt_s = 0.0
         self._reader: asyncio.Task[None] | None = None
 
-    async def frames(self) -> AsyncGenerator[Response, None]:
+    async def frames(self) -> AsyncGenerator[Response]:
         """Yields the frames for the agent until the session ends."""
         try:
             journal = await self._link_manager.require_journal()

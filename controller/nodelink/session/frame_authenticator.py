@@ -1,7 +1,5 @@
 """Authenticates outgoing frames, so that an agent can detect frames that a relay has forged or modified."""
 
-from __future__ import annotations
-
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from controller.nodelink.handshake import REJECTED_RETRY_S, ConnectionRejected

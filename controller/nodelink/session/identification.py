@@ -6,8 +6,6 @@ recorded against that node if the caller presented the node's certificate or key
 caller.
 """
 
-from __future__ import annotations
-
 import hashlib
 import time
 from typing import NoReturn

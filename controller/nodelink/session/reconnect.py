@@ -4,8 +4,6 @@ The node waits for a replay slot and sends its backlog, which is staged and veri
 is applied. An invalid backlog causes the node to be quarantined.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Decides when an agent on a scheduled connection may disconnect: once all pending work has been sent to it."""
 
-from __future__ import annotations
-
 from google.protobuf.duration_pb2 import Duration
 
 from controller.fleet.connectivity.schedule import MAX_INTERVAL_S

@@ -7,8 +7,6 @@
 - Blob chunks are not signed, because they are content-addressed.
 """
 
-from __future__ import annotations
-
 from google.protobuf.message import DecodeError
 
 from controller.nodelink.reports import LinkProtocolError

@@ -8,8 +8,6 @@ over the rows of each table, which is verified at startup. Triggers subtract the
 cannot hide earlier damage.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable, Sequence
 from zlib import crc32
@@ -124,5 +122,5 @@ def verify(name: str, value: bytes, seed: int, checksum: int) -> bytes:
 
 def verify_column(name: str, values: Iterable[bytes], seeds: Iterable[int], checksums: Sequence[int]) -> None:
     """Like `verify` for whole columns, without running Python code for each row. Raises `CorruptStore`."""
-    if tuple(map(crc32, values, seeds)) != tuple(checksums):
+    if tuple(map(crc32, values, seeds, strict=False)) != tuple(checksums):
         raise CorruptStore(f"checksum mismatch in the stored {name}")

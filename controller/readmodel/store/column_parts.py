@@ -1,7 +1,5 @@
 """The store's table for the read model's checkpoint. `column_checkpoint.py` defines the contents of its parts."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

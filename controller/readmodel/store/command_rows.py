@@ -6,8 +6,6 @@ with its key. If a damaged key has misled the search, that key is one of those t
 rows are detected by the table's total (see `checksums`).
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Compresses the store's values with zstd dictionaries, because each value is too small to compress well alone."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice

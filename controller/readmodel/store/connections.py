@@ -4,8 +4,6 @@ If the disk is not writable, the file is opened read-only and reopened for writi
 usable file either, an in-memory database is used until the next restart.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

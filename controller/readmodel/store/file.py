@@ -14,8 +14,6 @@ Commands and deliveries have their own table (see `command_rows`).
 Every read verifies checksums (see `checksums`), and raises one of `CORRUPTION_ERRORS` if the file is damaged.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -477,7 +475,7 @@ class StoreFile:
         after_id, columns = 0, f"{_ASPECTS}, {_RING_VALUE}, {_LINK}, {_HISTORY}"
         while page := self._read_page(columns, after_id, page_rows, self._reports.join):
             aspects, aspects_checksums, *others = page.columns
-            seeds = map(xor, page.seeds, map(bool, others[0]))
+            seeds = map(xor, page.seeds, map(bool, others[0]), strict=False)
             checksums.verify_column("subjects", aspects, seeds, aspects_checksums)
             for values, value_checksums in zip(others[::2], others[1::2], strict=True):
                 checksums.verify_column("subjects", values, page.seeds, value_checksums)

@@ -1,7 +1,5 @@
 """Read-only access to the store file, whether or not its replica is running. Does not take the store's lock."""
 
-from __future__ import annotations
-
 import ast
 import sqlite3
 from collections.abc import Iterator

@@ -8,8 +8,6 @@ Space is reclaimed from the oldest end, as in a log-structured file system. Valu
 again, and the rest are deleted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from zlib import crc32
 

@@ -7,8 +7,6 @@ Invariant: the local file is replaced only by a complete snapshot that has passe
 matches the receiver's own log. A failure before that point leaves the local file unchanged.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os

@@ -10,8 +10,6 @@ An evicted node's report can be replaced without loading the node. Until the new
 stored report in every read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging
@@ -22,7 +20,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from controller.errors.exceptions import ReplicaStopping
 from controller.eventlog.errors import HashUnknown
@@ -51,7 +49,6 @@ from souverix.version import FEATURE_LEVEL
 
 _log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 #: Maximum delay before a change is persisted. Replaying this much of the log at startup is fast, and a node that
 #: reports often is only written once per interval.
@@ -357,7 +354,7 @@ class Store:
 
     # Full scans.
 
-    async def read_columns(self, load: Callable[[Iterator[tuple[str, bytes]]], T]) -> T:
+    async def read_columns[T](self, load: Callable[[Iterator[tuple[str, bytes]]], T]) -> T:
         """Passes the parts of the read model's checkpoint to `load` on the worker thread. Raises `StoreFileCorrupt`."""
         return await self._run_checked(lambda: load(self._file.read_column_parts()))
 
@@ -559,7 +556,7 @@ class Store:
         if self._failure is not None:
             raise self._failure
 
-    async def _run_checked(self, work: Callable[[], T]) -> T:
+    async def _run_checked[T](self, work: Callable[[], T]) -> T:
         """Like `_run_in_thread`, but raises `StoreFileCorrupt` if the file is damaged, or `ReplicaStopping`."""
         if self._closing:
             raise ReplicaStopping
@@ -568,7 +565,7 @@ class Store:
         except CORRUPTION_ERRORS as error:
             raise self._mark_corrupt(error) from error
 
-    async def _run_in_thread(self, work: Callable[[], T]) -> T:
+    async def _run_in_thread[T](self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
 
@@ -576,7 +573,7 @@ async def _is_in_log(position: LogPosition, hash_before: Callable[[int], Awaitab
     """Returns whether the log contains the commits that the store was built from."""
     try:
         return await hash_before(position.next_offset) == position.log_hash
-    except (IndexError, HashUnknown):
+    except IndexError, HashUnknown:
         return False
 
 

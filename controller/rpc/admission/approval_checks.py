@@ -5,8 +5,6 @@ rejected if they would change a node's software. A requirement covers only the w
 back a change from an ancestor domain, a site declares a freeze.
 """
 
-from __future__ import annotations
-
 from controller.auth.roles import Role
 from controller.fleet.desired.software import added_releases, get_declared_releases
 from controller.fleet.domain_rules import find_approval_domain, find_domains_requiring_approval, path_to

@@ -5,8 +5,6 @@ so that no indirect write can bypass them. A change that can only protect the fl
 flag. Any change that gives a node a different software version needs the version flag.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from typing import Final

@@ -1,9 +1,7 @@
 """The input to admission checks: one client change to one record."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Mapping
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from google.protobuf.message import Message
 
@@ -16,11 +14,9 @@ from controller.fleet.state_view import NodePlacement, StateView, find_node_plac
 from controller.readmodel.live_columns import LiveColumns
 from controller.replica.writes import WriteContext
 from federation.events.codec import Write
-from federation.events.identifiers import B, Key
+from federation.events.identifiers import Key
 from federation.events.merge import Siblings, pick_winner
 from federation.writes.proposal import Proposal, Savepoint
-
-T = TypeVar("T")
 
 
 class ProposalSnapshot:
@@ -32,18 +28,18 @@ class ProposalSnapshot:
         #: The keys written after the mark, in order, with their previous values.
         self.replaced = proposal.replaced_since(savepoint)
 
-    def siblings(self, key: Key[B]) -> Siblings[B]:
+    def siblings[B](self, key: Key[B]) -> Siblings[B]:
         """Returns a key's concurrent values as of the savepoint."""
         siblings = self.replaced.get(key)
         return siblings if siblings is not None else self._proposal.siblings(key)
 
-    def winner(self, key: Key[B]) -> Write[B] | None:
+    def winner[B](self, key: Key[B]) -> Write[B] | None:
         """Returns a key's winning write as of the savepoint, or None."""
         siblings = self.siblings(key)
         return pick_winner(key, siblings, self.state.rank) if siblings else None
 
 
-class RecordChange(NamedTuple, Generic[B]):
+class RecordChange[B = Any](NamedTuple):
     """A drafted change that has not been committed yet. At least one of `old` and `new` is set."""
 
     key: Key[B]
@@ -98,7 +94,7 @@ class RecordChange(NamedTuple, Generic[B]):
         if not self.has_role(role, domain):
             self.authorizer.require(role, f"{method_for_request(self.request)} ({action})", self.caller, domain)
 
-    def memoize(self, key: Hashable, compute: Callable[[], T]) -> T:
+    def memoize[T](self, key: Hashable, compute: Callable[[], T]) -> T:
         """Returns the result of `compute`, cached under `key` for this request and all of its batch items."""
         if key not in self.computed:
             self.computed[key] = compute()

@@ -1,7 +1,5 @@
 """Admission checks that are specific to one event type. A check rejects a change by raising a `FederationError`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from controller.auth.authorizer import DomainVisibility

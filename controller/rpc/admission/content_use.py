@@ -1,7 +1,5 @@
 """Finds references to a release, so that artifacts and payloads are not deleted while in use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import cache, partial
 from itertools import chain

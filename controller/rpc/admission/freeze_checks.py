@@ -3,8 +3,6 @@
 Whether a freeze delays a change is decided at delivery time, in `controller/fleet/desired/change_rules.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from controller.auth.authorizer import Authorizer

@@ -8,8 +8,6 @@ Join tokens need no check: a token enrolls nodes only into a controller's own do
 that whole subtree, which contains all of the controller's groups.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from controller.auth.roles import Role

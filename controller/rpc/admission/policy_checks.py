@@ -13,8 +13,6 @@ Every controller replicates its ancestors' policies and role bindings, so the ch
 evaluate the nodes in the request and representative samples of the rest. This design is specific to Souverix.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Admission checks that reject writes which would unintentionally activate a currently overridden purge."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from controller.fleet.desired.effective import (

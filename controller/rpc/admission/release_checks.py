@@ -1,7 +1,5 @@
 """Admission checks that keep releases immutable, so that a version means the same content on every node."""
 
-from __future__ import annotations
-
 from controller.fleet.state_view import get_resource_name
 from controller.fleet.supply.platforms import format_platform, release_contents
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator

@@ -1,7 +1,5 @@
 """The admission step that records policy revisions."""
 
-from __future__ import annotations
-
 from controller.fleet.revisions.edits import describe_unstaged_hold, draft_revision
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
 from controller.fleet.state_view import get_resource_name

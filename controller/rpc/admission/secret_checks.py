@@ -1,7 +1,5 @@
 """Admission checks that reject a new domain secret if no node could read it or a compromised controller might."""
 
-from __future__ import annotations
-
 from google.protobuf.message import Message
 
 from controller.fleet import recovery

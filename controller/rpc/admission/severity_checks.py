@@ -3,8 +3,6 @@
 Only client writes are checked, so a feed update never affects active releases or changes that arrive by sync.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

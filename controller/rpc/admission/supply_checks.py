@@ -3,8 +3,6 @@
 `controller/fleet/supply/policy_evaluator.py` determines which software is verified.
 """
 
-from __future__ import annotations
-
 from controller.fleet.desired.effective import StateDeclaration, get_declared_versions
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.supply.trust import UNSUPPORTED_POLICY, effective_policy, is_enforceable

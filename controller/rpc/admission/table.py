@@ -5,8 +5,6 @@ methods, conflict resolution and forwarded writes cannot bypass them. An event t
 is written only by its own methods.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Decides whether the key that signed a bundle is trusted. `federation.rules.key_proofs` explains the design."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import BinaryIO

@@ -1,11 +1,9 @@
 """The target of a dry run: `BundleImporter` commits to a scratch copy of the state instead of the log."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from controller.replica.journal import CommitResult
 from controller.replica.replica import Replica
@@ -15,8 +13,6 @@ from federation.state.applied import AppliedCommit
 from federation.state.scratch import ScratchState
 from federation.writes.proposal import BuiltCommit, Proposal
 from souverix.internal.v1 import bundle_pb2
-
-T = TypeVar("T")
 
 #: The collections that grow with the fleet. The replication core does not read them, so a dry run can discard them.
 _FLEET_COLLECTIONS: Final = ("nodes", "commands")
@@ -46,7 +42,7 @@ class DryRun:
         self._replica = replica
         self._retained_counts: Counter[str] = Counter()
 
-    async def submit(self, decide: Callable[[Proposal], T]) -> CommitResult[T]:
+    async def submit[T](self, decide: Callable[[Proposal], T]) -> CommitResult[T]:
         """Like `Journal.submit`, but applies the commit to the scratch state, and stores nothing."""
         await asyncio.sleep(0)
         state, replica = self.state, self._replica

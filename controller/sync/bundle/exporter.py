@@ -1,7 +1,5 @@
 """Exports a bundle as one or more volumes. `federation/sync/bundles.py` selects the events."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import tempfile
@@ -229,7 +227,7 @@ class BundleExporter:
                 self._listed_blobs.add(chunk_claim)
                 try:
                     data = await self._blobs.get_owned(chunk_claim)
-                except (BlobStoreError, OSError):
+                except BlobStoreError, OSError:
                     continue
                 chunk = sync_pb2.Chunk(**chunk_claim._asdict(), data=data)
                 await asyncio.to_thread(self._writer.put_blob, chunk)

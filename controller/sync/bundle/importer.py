@@ -7,8 +7,6 @@ session. An interrupted import stops between proposals and reports how many even
 A dry run takes the same steps, but submits its proposals to a `DryRun`, and stores nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence

@@ -3,8 +3,6 @@
 Losing the ledger is harmless. Events are exported again, and the recipient ignores the duplicates.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Collection, Iterable, Mapping

@@ -4,8 +4,6 @@ Each peer's entry is copied to a metadata record in the log's store, without its
 these records.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 
@@ -47,7 +45,7 @@ class LedgerHandover:
         """Merges the earlier leaders' entry into the ledger. Returns False on a standby, or if the store fails."""
         try:
             await self._load(peer)
-        except (JournalClosed, LogError):
+        except JournalClosed, LogError:
             return False
         return True
 

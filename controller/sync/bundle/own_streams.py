@@ -11,8 +11,6 @@ events 8 to 10. Each repair step restarts the replica, so the operator is asked 
 This design is specific to Souverix. `StreamComparison` does the same for online sync sessions.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn

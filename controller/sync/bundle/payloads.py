@@ -1,7 +1,5 @@
 """Selects the payloads for an export: those that the recipient's nodes need, plus any that the user requests."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Resolves the peers for bundle exchange (the parent and children), and the streams shared with each."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Protocol
 

@@ -7,8 +7,6 @@ The count is derived from the current state, so its cost does not grow with the 
 never deleted, so only the unconfirmed ones are read. A site may never confirm any, so only their totals are cached.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import AsyncIterator, Iterable, Iterator

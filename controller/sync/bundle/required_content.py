@@ -1,7 +1,5 @@
 """Determines which release content a subtree needs, based on its desired versions and its nodes' platforms."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Collection, Container, Iterator

@@ -1,7 +1,5 @@
 """Maps a bundle's events to the resources that users know, for import previews and export summaries."""
 
-from __future__ import annotations
-
 import heapq
 from collections import defaultdict
 from collections.abc import Collection

@@ -4,8 +4,6 @@ A child receives the SBOMs for the payloads in the bundle. A parent receives the
 Both also receive the SBOMs that they requested in their last bundle.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 

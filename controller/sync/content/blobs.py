@@ -9,8 +9,6 @@ Every transfer is scoped to one domain, which must own the chunk. Referencing an
 therefore never grants access to it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -348,7 +346,7 @@ def get_referenced_chunks(batch: event_pb2.EventBatch) -> dict[tuple[StreamId, i
             event = event_pb2.Event.FromString(raw)
             if event.HasField("inventory") and event.inventory.blobs:
                 chunks_by_event[stream, sequence] = _get_inventory_chunks(stream.domain, event.inventory)
-    except (DecodeError, InvalidWrite):
+    except DecodeError, InvalidWrite:
         return {}
     return chunks_by_event
 

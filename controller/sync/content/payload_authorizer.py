@@ -1,7 +1,5 @@
 """Authorizes a domain's access to a payload, querying the parent for the owners of payloads uploaded upstream."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 

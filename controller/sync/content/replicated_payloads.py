@@ -4,8 +4,6 @@ The last upload or deletion of each payload is recorded with a timestamp, and th
 tombstones, a replica that was offline would resurrect deleted payloads.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress

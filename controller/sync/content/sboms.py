@@ -5,8 +5,6 @@ not have the SBOM reports it as missing and starts fetching it too. Requests are
 every new session. A session transfers one SBOM at a time, and stays open until the transfer has finished.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
@@ -219,7 +217,7 @@ class SbomExchange:
                     self._budgets.for_child(driver.session.peer).charge(DataCategory.BLOBS, 0, len(chunk.data))
                 if not chunk.missing:
                     await store_chunk(self._blobs, ContentClaim(sbom.domain, chunk.digest), chunk.data)
-        except (BlobStoreError, OSError):
+        except BlobStoreError, OSError:
             # Drain the response, because the peer ignores new requests until it has finished this one.
             while peer.expected or not peer.chunks.empty():
                 await peer.chunks.get()
@@ -236,7 +234,7 @@ class SbomExchange:
                     sync_pb2.Chunk(digest=chunk_digest, data=await self._blobs.get(chunk_digest))
                     for chunk_digest in digests
                 ]
-        except (BlobStoreError, OSError):
+        except BlobStoreError, OSError:
             pass  # Report the SBOM as missing. The peer will retry.
         if not driver.is_child and (
             restricted_by := sbom_restricting_domain(state, scope.child_domain, request.domain, scope.peer_domain)

@@ -4,8 +4,6 @@ Referencing a digest does not grant access. A domain can read an SBOM that was u
 domain also becomes an owner once a peer has sent all of the SBOM's chunks on its behalf.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Finds the content of an inherited artifact that a controller can get from its ancestors."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import NamedTuple
 

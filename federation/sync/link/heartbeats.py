@@ -1,7 +1,5 @@
 """Sync session heartbeats, which detect a dead peer and measure its clock offset."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from operator import itemgetter

@@ -5,8 +5,6 @@ even in the middle of another frame. Large frames are compressed individually an
 proves liveness, and the next session can resume a frame that was interrupted.
 """
 
-from __future__ import annotations
-
 import copy
 import enum
 import math

@@ -1,7 +1,5 @@
 """`souverixctl get compliance`, which summarizes policy compliance by domain."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`souverixctl config`, which manages contexts. A context is a controller address with credentials."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import stat

@@ -3,8 +3,6 @@
 The controller merges the configuration, and the CLI renders the templates locally.
 """
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Converts between resources and declarative resource files (docs/reference/resource-files.md)."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """`souverixctl doctor` and `souverixctl support-bundle`, which diagnose connection and access problems."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import asdict
 from pathlib import Path

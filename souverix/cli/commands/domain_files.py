@@ -3,8 +3,6 @@
 UpdateDomain cannot write the block. CreateDomain sets it, and ChangeAuthority replaces its autonomy or sync strategy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from copy import deepcopy
 from typing import Any

@@ -1,7 +1,5 @@
 """Computes the changes needed to make the fleet match a set of resource files."""
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Container, Iterable, Mapping, Sequence

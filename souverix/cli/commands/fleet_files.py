@@ -3,8 +3,6 @@
 See docs/use/policies.md.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import Counter

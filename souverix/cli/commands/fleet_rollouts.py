@@ -5,8 +5,6 @@ and both declare `sip`, then `old` is deleted only after `new` has finished roll
 Souverix.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from souverix.cli.commands.declarations import Declaration, get_owner

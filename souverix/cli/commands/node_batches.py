@@ -3,15 +3,13 @@
 Each node gets the same result as from an RPC of its own. Whatever a list or batch leaves open is sent separately.
 """
 
-from __future__ import annotations
-
 import json
 import time
 import uuid
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from google.rpc import error_details_pb2, status_pb2
 
@@ -23,8 +21,6 @@ from souverix.client.errors import ApiError
 from souverix.settings.config_files import FILES_KEY
 from souverix.v1 import access_pb2, node_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
-
-T = TypeVar("T")
 
 #: Fewer nodes are read one by one, because the queries of `prefetch_nodes` would save little.
 MIN_PREFETCHED_NODES = 10
@@ -112,7 +108,7 @@ def _find_unused_names(session: Session, names: Sequence[str]) -> Iterator[str]:
             yield from unused_names
 
 
-def _split(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
+def _split[T](items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
     return (items[start : start + size] for start in range(0, len(items), size))
 
 
@@ -162,7 +158,7 @@ class BatchingWriter:
                 latest_outcomes = self._call(request)
             except ApiError as error:
                 latest_outcomes = [error] * len(items)
-            outcomes = list(map(_combine_attempts, outcomes, latest_outcomes))
+            outcomes = list(map(_combine_attempts, outcomes, latest_outcomes, strict=False))
         return outcomes
 
     def _call(self, request: Any) -> list[WriteReceipt | ApiError]:

@@ -1,7 +1,5 @@
 """The node selection and time window options shared by all fleet views. They combine into a single node filter."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Encrypts the secrets in resource files, so that the files can be committed (docs/use/policies.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache
 from pathlib import Path

@@ -3,8 +3,6 @@
 See containers-auth.json(5) and containers-certs.d(5).
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """Collects an image's signatures, attestations and SBOMs. Signatures are verified later, by controllers and nodes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

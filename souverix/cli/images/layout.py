@@ -1,7 +1,5 @@
 """Reads images from a directory written by skopeo, oras, podman or cosign (OCI Image Layout Specification 1.1)."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator

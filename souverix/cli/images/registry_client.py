@@ -1,7 +1,5 @@
 """A registry HTTP client with TLS, proxies, redirects and authentication. Responses have size and time limits."""
 
-from __future__ import annotations
-
 import json
 import os
 import re
@@ -207,7 +205,7 @@ class RegistryClient:
         """Parses a JSON response body. Returns None if the body is too large or invalid."""
         try:
             return json.loads(join_chunks(self.iter_body(response), MAX_REPLY_BYTES, "the response"))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return None
 
     def _translate_error(self, error: Exception) -> ClientError:

@@ -1,7 +1,5 @@
 """Reads images from a registry (OCI Distribution Specification 1.1)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """Image sources. Their data is untrusted, so `ImageReader` verifies digests and enforces size limits."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 from abc import ABC, abstractmethod

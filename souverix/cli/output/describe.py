@@ -3,8 +3,6 @@
 Formatting is driven by the message descriptor, so new fields appear automatically.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

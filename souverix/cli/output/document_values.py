@@ -1,7 +1,5 @@
 """Document values that need special handling: secrets and large integers."""
 
-from __future__ import annotations
-
 #: A double represents every integer up to this value exactly.
 MAX_EXACT_INTEGER = 2**53
 

@@ -1,7 +1,5 @@
 """Reads and writes JSON and YAML (see `yaml_dialect`). Numbers are never rounded."""
 
-from __future__ import annotations
-
 import io
 import json
 from itertools import islice
@@ -23,7 +21,7 @@ def read_documents_text(text: str, source: str) -> list[Any]:
     """Parses JSON, or YAML documents separated by `---`. Raises `BadInput` if the text is invalid."""
     try:
         return [_read_json(text)]
-    except (json.JSONDecodeError, RecursionError):
+    except json.JSONDecodeError, RecursionError:
         pass  # Not JSON, so try YAML.
     except ValueError as error:
         raise BadInput(f"{source} is not valid JSON: {error}") from error

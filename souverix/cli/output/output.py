@@ -4,8 +4,6 @@ Results go to stdout; notes, progress and errors go to stderr. Colours are used 
 server data are escaped to prevent terminal injection.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

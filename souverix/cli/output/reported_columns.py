@@ -1,7 +1,5 @@
 """Node table columns that the API schema declares with the `column` field option."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from souverix.cli.output.table import Wide

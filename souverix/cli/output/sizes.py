@@ -1,7 +1,5 @@
 """Parses human-readable byte sizes in options."""
 
-from __future__ import annotations
-
 from souverix.client.errors import BadInput
 from souverix.formatting import parse_size_bytes
 

@@ -1,7 +1,5 @@
 """An output stream that loads rich's console only if it is needed, because pipes and files take plain text."""
 
-from __future__ import annotations
-
 from functools import cached_property
 from typing import TYPE_CHECKING, TextIO
 

@@ -4,8 +4,6 @@ By default, a column that does not fit overflows to its own line under each row.
 `Wide` and `Abridged` change this behaviour.
 """
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

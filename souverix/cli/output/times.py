@@ -1,7 +1,5 @@
 """Converts between API timestamps and durations and their human-readable forms, such as "17h"."""
 
-from __future__ import annotations
-
 from datetime import UTC, date, datetime, timedelta
 
 from google.protobuf.duration_pb2 import Duration

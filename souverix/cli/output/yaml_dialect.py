@@ -4,8 +4,6 @@ YAML 1.1 reads `off` as false, 0644 as 420 and 02:00 as 120. This dialect reads 
 rounded.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -4,8 +4,6 @@ Nearly all lines consist of a short key and a simple value, and are formatted di
 PyYAML, so this module needs no escaping or folding rules. libyaml is not used because it escapes and folds differently.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import Any

@@ -1,7 +1,5 @@
 """Exports a bundle to the console's host, from which the browser downloads it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 

@@ -1,7 +1,5 @@
 """The HTTP handlers of the bundle pages. Each may raise `ClientError`, which is shown as an error page."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing
 from typing import Any, NamedTuple, Protocol
@@ -18,7 +16,7 @@ from souverix.client.rollouts import describe_restart
 from souverix.console.bundles.exports import Export
 from souverix.console.bundles.imports import Import
 from souverix.console.bundles.multipart import PartStart, iter_parts
-from souverix.console.bundles.transfers import AnyTransfer, Transfer, TransferStore, capitalize_word, describe_error
+from souverix.console.bundles.transfers import Transfer, TransferStore, capitalize_word, describe_error
 from souverix.console.form_handler import MAX_FIELD_BYTES, read_form
 from souverix.console.forms.action import get_denial_reason
 from souverix.console.pages.domains import get_site
@@ -58,7 +56,7 @@ class BundleRequest(NamedTuple):
     http: Request
     session_key: str
 
-    def get_transfer(self, kind: type[AnyTransfer]) -> AnyTransfer:
+    def get_transfer[AnyTransfer: Transfer](self, kind: type[AnyTransfer]) -> AnyTransfer:
         """Returns the transfer that the URL names."""
         return self.console.transfers.get(self.session_key, self.http.path_params["id"], kind)
 

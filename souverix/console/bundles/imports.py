@@ -1,7 +1,5 @@
 """Receives bundle files from the browser, previews their import, and imports them once the user confirms."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Sequence
 from contextlib import aclosing
@@ -172,7 +170,7 @@ class Import(Transfer):
 
     async def _send(
         self, files: Sequence[SpooledFile], *, check_only: bool, pause_rollouts: bool
-    ) -> AsyncGenerator[controller_pb2.ImportBundleResponse, None]:
+    ) -> AsyncGenerator[controller_pb2.ImportBundleResponse]:
         """Sends files in one call. Yields each file's result, and with `check_only` also the preview."""
         result_count, is_ready = 0, [asyncio.Event() for _ in files]
 

@@ -4,8 +4,6 @@
 the CSRF token and the free space first, and store the files on disk.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from typing import NamedTuple
 
@@ -25,7 +23,7 @@ class PartStart(NamedTuple):
     file_name: str
 
 
-async def iter_parts(request: Request) -> AsyncGenerator[PartStart | bytes, None]:
+async def iter_parts(request: Request) -> AsyncGenerator[PartStart | bytes]:
     """Yields a `PartStart` for each field of a multipart form, followed by chunks of the field's value.
 
     Raises:

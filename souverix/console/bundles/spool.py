@@ -1,7 +1,5 @@
 """Temporary storage for bundle files on their way between a browser and the controller."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil
@@ -11,13 +9,11 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from operator import methodcaller
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 from souverix.cli.bundles import CHUNK_BYTES
 from souverix.client import ClientError
 from souverix.formatting import format_size
-
-T = TypeVar("T")
 
 #: Size limits for one spool. The CLI has no such limits.
 MAX_SPOOL_BYTES = 64 * 1024**3
@@ -81,7 +77,7 @@ class Spool:
         self.files[-1].size_bytes += len(data)
         self.size_bytes += len(data)
 
-    async def parse(self, file: SpooledFile, read: Callable[[BinaryIO], T]) -> T:
+    async def parse[T](self, file: SpooledFile, read: Callable[[BinaryIO], T]) -> T:
         """Calls `read` in a thread to parse the beginning of a file. The next file follows without an EOF."""
         return await self._run_at(file.offset, read)
 
@@ -111,7 +107,7 @@ class Spool:
                 f"free up space, or {_USE_THE_CLI}",
             )
 
-    async def _run_at(self, offset: int, operation: Callable[[BinaryIO], T]) -> T:
+    async def _run_at[T](self, offset: int, operation: Callable[[BinaryIO], T]) -> T:
         """Runs a blocking operation in a thread, with the storage positioned at `offset`."""
 
         def run() -> T:

@@ -1,11 +1,9 @@
 """Exports and imports that run in the background, and the store that limits their number and lifetime."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable
-from typing import ClassVar, NamedTuple, TypeVar
+from typing import ClassVar, NamedTuple
 
 from souverix.client import ApiError, AsyncClient, BadInput, ClientError, StatusCode
 from souverix.console.bundles.spool import Spool
@@ -103,9 +101,6 @@ class Transfer:
         self._task = spawn(run(), on_failure=None)
 
 
-AnyTransfer = TypeVar("AnyTransfer", bound=Transfer)
-
-
 class _Entry(NamedTuple):
     transfer: Transfer
     session_key: str
@@ -130,7 +125,7 @@ class TransferStore:
             self.discard(min(idle_transfers, key=lambda idle: idle.last_used_s))
         self._keep_unless_idle(session_key, transfer)
 
-    def get(self, session_key: str, transfer_id: str, kind: type[AnyTransfer]) -> AnyTransfer:
+    def get[AnyTransfer: Transfer](self, session_key: str, transfer_id: str, kind: type[AnyTransfer]) -> AnyTransfer:
         """Returns one of a session's transfers. Raises `ApiError` with NOT_FOUND if it has none of that ID and kind."""
         for transfer in self.list_session(session_key):
             if transfer.id == transfer_id and isinstance(transfer, kind):

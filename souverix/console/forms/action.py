@@ -1,7 +1,5 @@
 """Types for declaring actions. An action is a `souverixctl` command plus the form fields that supply its arguments."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Converts form values to command arguments, and restricts which command parameters a form may set."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Waits briefly for an asynchronous write to take effect, so that the success message can report the result."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

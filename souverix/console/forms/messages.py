@@ -1,7 +1,5 @@
 """Adapts CLI and controller messages for display in a form."""
 
-from __future__ import annotations
-
 import re
 
 from souverix.client import ApiError, ClientError, StatusCode

@@ -1,7 +1,5 @@
 """Actions on a single node, or on all nodes in a domain that match a filter."""
 
-from __future__ import annotations
-
 from souverix.console.forms.action import Field, FormAction
 from souverix.console.forms.scripts import customize_command
 

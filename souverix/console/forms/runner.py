@@ -1,7 +1,5 @@
 """Runs a `souverixctl` command with a user's API client, and records its requests and replies."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """Builds the fields of the forms that run a script from the catalogues of the selected nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

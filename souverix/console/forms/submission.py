@@ -1,7 +1,5 @@
 """Handles a form request: validates the input, shows a preview, and writes once the preview is confirmed."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter, defaultdict
 from collections.abc import Mapping

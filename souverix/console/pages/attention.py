@@ -1,7 +1,5 @@
 """The attention queue page, and the next-step link for each attention item."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Mapping

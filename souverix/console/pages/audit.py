@@ -1,7 +1,5 @@
 """The audit log page."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """The authority details of the domain that is selected in the graph, and the authority transfer forms."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """SVG charts. Their colours come from the style sheet, so that they work in both themes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 

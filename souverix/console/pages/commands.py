@@ -1,7 +1,5 @@
 """The command page, which shows the delivery state and result for each target node."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Compares a node's desired and actual state field by field, and finds the source of each desired value."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """The conflicts page, which compares conflicting values side by side, and the forms that resolve a conflict."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple

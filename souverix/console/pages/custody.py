@@ -4,8 +4,6 @@ A link is only as strong as its evidence. For example, a firmware release can ha
 measures the firmware on the node, so that link is "reported" at best.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The overview page for a domain and its subdomains, which is also the console's home page."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from dataclasses import replace

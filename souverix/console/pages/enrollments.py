@@ -1,7 +1,5 @@
 """The enrollments page, and the forms for creating join tokens and approving or rejecting enrollments."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from souverix.client import AsyncClient

@@ -1,7 +1,5 @@
 """The drift heat map, which shows the percentage of drifting nodes by domain and kind of drift."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """Charts of a domain's sync lag and backlog over the last hour, day, week or month."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from itertools import groupby

@@ -4,8 +4,6 @@ The console keeps the tunnel open and buffers the log's tail, which the page pol
 browser therefore needs no streaming connection or extra script. All of a user's tabs for a log share one tunnel.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Mapping

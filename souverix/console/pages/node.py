@@ -1,7 +1,5 @@
 """The node page: a summary, desired and actual state, the timeline, the chain of custody and available actions."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The summary at the top of the node page: what the node runs, what went wrong, and which declarations decide."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import NamedTuple
 

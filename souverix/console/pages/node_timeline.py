@@ -1,7 +1,5 @@
 """Merges a node's events, rollout steps and commands into one timeline."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The node list, with grouped counts and bulk actions."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The outages page: when a domain was disconnected from its parent, and what each side changed in the meantime."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """The page that lists a node's packages, from the SBOM that its agent generated."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The preview panel for policy forms, which shows the values that will change on each node."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

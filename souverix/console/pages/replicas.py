@@ -1,7 +1,5 @@
 """The page that lists the controller's replicas."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

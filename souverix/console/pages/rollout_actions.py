@@ -1,7 +1,5 @@
 """The forms that control the rollouts of policies and jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Answers the rollout page's two questions: whether it is safe to advance, and where the rollout is waiting."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The rollout list and the rollout detail page."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

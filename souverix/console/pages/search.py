@@ -1,7 +1,5 @@
 """Case-insensitive search across the domains that the user can view."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import Any, NamedTuple

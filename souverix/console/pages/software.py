@@ -1,7 +1,5 @@
 """The pages that find nodes by package or by vulnerability."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """State timelines, drawn as bars on a shared time axis. Positions are percentages of the axis length."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime

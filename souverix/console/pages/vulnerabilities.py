@@ -1,7 +1,5 @@
 """The vulnerability list for a domain or a single node."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Generates the create-KIND, edit-KIND and delete-KIND forms for each resource kind."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -6,8 +6,6 @@ opens with `a=1, b=1`, and the user enters `a=2` while someone else saves `b=3`.
 b=3` and a warning. If both changed the same key, the form shows the user's value.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Generates form fields from a command's options."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

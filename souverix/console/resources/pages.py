@@ -1,7 +1,5 @@
 """Generic resource pages: lists, details, and the index of resource kinds."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

@@ -8,8 +8,6 @@ The form keeps three guarantees:
   the hidden field `before`, which holds the policy as the user last saw it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ The text is untrusted. It is parsed only in memory, by a loader without tags tha
 aliases are measured before they are expanded.
 """
 
-from __future__ import annotations
-
 import difflib
 import operator
 import re
@@ -91,7 +89,7 @@ def diff_texts(old_text: str, new_text: str) -> list[str]:
 
 def _count_skippable_lines(old: Sequence[str], new: Sequence[str]) -> int:
     """Counts the equal leading lines that a diff does not need as context."""
-    equal_count: int = sum(takewhile(bool, map(operator.eq, old, new)))
+    equal_count: int = sum(takewhile(bool, map(operator.eq, old, new, strict=False)))
     return max(0, equal_count - _CONTEXT_LINES)
 
 

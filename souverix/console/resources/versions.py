@@ -1,7 +1,5 @@
 """The component versions that the policy editor suggests."""
 
-from __future__ import annotations
-
 import asyncio
 
 from souverix.client import AsyncClient

@@ -4,8 +4,6 @@ pyrage can only stream from one file object to another in a single blocking call
 that call runs in a thread that is active only while the caller waits for it. One chunk is in memory at a time.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator

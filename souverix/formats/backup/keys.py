@@ -1,7 +1,5 @@
 """X25519 backup keys in the age text format (https://age-encryption.org/v1)."""
 
-from __future__ import annotations
-
 import pyrage
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
 

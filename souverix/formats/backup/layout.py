@@ -1,7 +1,5 @@
 """Member names, size limits and errors of the backup format."""
 
-from __future__ import annotations
-
 from souverix.v1.backup_pb2 import Backup
 
 #: The only `Backup.format_version` that this build writes and reads.

@@ -1,7 +1,5 @@
 """Reads and verifies a backup one chunk at a time. All sizes, names and the member order are untrusted."""
 
-from __future__ import annotations
-
 import hashlib
 import tarfile
 from collections.abc import Generator, Iterator, Mapping
@@ -71,7 +69,7 @@ class BackupReader:
                 "restore it with the build that created it, or take a new backup"
             )
 
-    def archive(self) -> Generator[bytes, None, None]:
+    def archive(self) -> Generator[bytes]:
         """Yields the entire tar archive in chunks. Raises `InvalidBackup`."""
         self._file.seek(0)
         if self._key is not None:

@@ -1,7 +1,5 @@
 """Encodes a backup member by member. The caller streams the bytes, so no temporary copy is written to disk."""
 
-from __future__ import annotations
-
 import hashlib
 import tarfile
 

@@ -14,8 +14,6 @@ Memory use is limited to the control lane state, one segment, and the entry time
 design is specific to Souverix.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

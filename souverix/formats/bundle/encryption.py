@@ -3,8 +3,6 @@
 The encryption does not authenticate the sender; the manifest signature does.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 from cryptography.exceptions import InvalidTag

@@ -1,7 +1,5 @@
 """Errors for rejected bundles, with a machine-readable reason and a human-readable message."""
 
-from __future__ import annotations
-
 import enum
 
 

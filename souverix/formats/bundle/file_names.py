@@ -1,7 +1,5 @@
 """The names of exported bundle files. A name is not signed, so nothing that is imported depends on it."""
 
-from __future__ import annotations
-
 import re
 
 from souverix.formats.bundle.layout import AUDITORS

@@ -1,7 +1,5 @@
 """The binary layout of a bundle: magic number, limits, and the signed bytes."""
 
-from __future__ import annotations
-
 MAGIC = b"SVXBNDL"
 
 #: Format version, stored after the magic number. Readers reject unknown versions. New fields and event types do not

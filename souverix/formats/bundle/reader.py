@@ -7,8 +7,6 @@ batches can be detected only at the end of the file, so an importer reads the fi
 import the events. The second pass checks only the segment hashes, which prove that the content has not changed.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import deque
 from collections.abc import Callable, Iterator

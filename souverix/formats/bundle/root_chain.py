@@ -1,7 +1,5 @@
 """Reads root chain files and appends new roots. Works offline, without a controller."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey

@@ -4,8 +4,6 @@ At most one segment is in memory. A volume starts with its manifest, whose conte
 are therefore written to a temporary file next to the volume, and appended to the manifest when the export is complete.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Validates everything that an agent or relay loads at startup. Read-only, and safe to use while the service runs."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator, Mapping

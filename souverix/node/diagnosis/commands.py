@@ -1,7 +1,5 @@
 """The `souverix-node check`, `doctor` and `support-bundle` commands."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from pathlib import Path

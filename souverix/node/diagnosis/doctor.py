@@ -1,7 +1,5 @@
 """Diagnoses why an agent or relay cannot reach its controller."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Implements the updater's verbs on top of the `files` updater."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -90,7 +88,7 @@ class Updater:
             installation.install(release, chart, self._receipts, is_rollback=is_rollback)
             if not (is_rollback or self._has_new_version or self._new_config):
                 installation.restart(release)
-        except (CommandFailed, Rejected):
+        except CommandFailed, Rejected:
             release.refresh()  # An unreachable cluster is a temporary failure.
             raise
 

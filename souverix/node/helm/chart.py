@@ -1,7 +1,5 @@
 """Renders and installs a chart with a component's values."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

@@ -3,8 +3,6 @@
 The updater service limits the duration of each verb, including the programs that the verb starts.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -5,8 +5,6 @@ the release that created a CRD updates it, and no update or rollback removes a v
 A field that stays must not remain required, because the server would reject the objects of a chart that lacks it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from copy import deepcopy
 from dataclasses import dataclass, field
@@ -136,7 +134,7 @@ def _contains(whole: object, part: object) -> bool:
     if isinstance(whole, dict) and isinstance(part, dict):
         return all(_contains(whole.get(key), child) for key, child in part.items())
     if isinstance(whole, list) and isinstance(part, list):
-        return len(whole) == len(part) and all(map(_contains, whole, part))
+        return len(whole) == len(part) and all(map(_contains, whole, part, strict=True))
     return whole == part or (whole is None and (part is False or part in ("", [])))
 
 

@@ -4,8 +4,6 @@ The dry run takes care of defaults and normalization, and keeps the fields that 
 excuses the fields that a chart sets, but that controllers are meant to overwrite.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Failures of the updater, with the exit codes that report them."""
 
-from __future__ import annotations
-
 import os
 
 

@@ -1,7 +1,5 @@
 """Decides from an object's status whether its current specification is serving."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Reads a release's health, drift and warnings from the cluster."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Changes the cluster: installs, rolls back, restarts and removes a release."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterable, Sequence

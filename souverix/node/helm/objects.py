@@ -1,7 +1,5 @@
 """Accessors for Kubernetes objects in their JSON form."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any
 

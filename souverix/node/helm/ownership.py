@@ -1,7 +1,5 @@
 """Determines which release owns an object, and which of its fields Helm may remove."""
 
-from __future__ import annotations
-
 from functools import reduce
 
 from souverix.node.helm.objects import Object, annotation_of, dig, kind_of, managers_of, with_metadata

@@ -1,7 +1,5 @@
 """A Helm release: its history in the cluster, and the updater's record of it on the node."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from dataclasses import dataclass, field
@@ -121,7 +119,7 @@ class ReceiptStore:
                 **select_known_fields(Receipt, json.loads(self._file.read_bytes())),
                 crds=json.loads(self._crd_file.read_bytes()),
             )
-        except (FileNotFoundError, ValueError, TypeError):
+        except FileNotFoundError, ValueError, TypeError:
             return Receipt()
 
     def write(self, receipt: Receipt) -> None:

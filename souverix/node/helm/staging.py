@@ -4,8 +4,6 @@ Helm's `--dry-run=server` does not send the objects to the server, so this modul
 conclusively until their namespace or CRD exists. The installation creates those first, and then validates again.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Checks chart values against a release's `allowed-values`, and keeps them out of messages."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Recognizes the changes that workload controllers do not carry out by themselves."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterable, Iterator

@@ -3,8 +3,6 @@
 LinuxHost and the simulated hosts implement the Host protocol.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from dataclasses import dataclass

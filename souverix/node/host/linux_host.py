@@ -4,14 +4,12 @@ A missing, unreadable or malformed file must never cause an error; the affected 
 `root` at a fake file system tree.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -45,8 +43,6 @@ PROGRAM_ROOT = Path(__file__).resolve().parents[3]
 _OCTAL_ESCAPE_PATTERN = re.compile(r"\\([0-7]{3})")
 _CARD = re.compile(r"card\d+")
 
-_Package = TypeVar("_Package")
-
 
 class LinuxHost:
     """The machine this process runs on."""
@@ -76,7 +72,7 @@ class LinuxHost:
         """Returns the system's packages, this interpreter's Python distributions, and its pinned conda builds."""
         errors: list[str] = []
 
-        def collect(read: Callable[[Path], list[_Package]]) -> tuple[_Package, ...]:
+        def collect[Package](read: Callable[[Path], list[Package]]) -> tuple[Package, ...]:
             try:
                 return tuple(read(self._root))
             except PackageDatabaseError as error:
@@ -133,7 +129,7 @@ class LinuxHost:
         """Returns the time since boot, including time spent suspended (proc_uptime(5))."""
         try:
             return duration(float(self._read_text("proc/uptime").split()[0]))
-        except (IndexError, ValueError):
+        except IndexError, ValueError:
             return None
 
     def _battery_pct(self) -> int | None:

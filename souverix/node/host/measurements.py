@@ -3,8 +3,6 @@
 The controller decides which values are acceptable. These functions block on disk I/O.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass

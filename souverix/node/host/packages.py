@@ -3,8 +3,6 @@
 Malformed stanzas are skipped, so that one bad entry never makes the whole list unavailable.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import sys

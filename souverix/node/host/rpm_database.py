@@ -7,8 +7,6 @@ Each row of the table `Packages` is a package header: two lengths, an index of t
 layout is the same in package formats 4 and 6.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import sqlite3

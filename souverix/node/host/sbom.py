@@ -4,8 +4,6 @@ The document contains no node name or timestamp, so hosts with the same packages
 which is sent and stored only once.
 """
 
-from __future__ import annotations
-
 import rfc8785
 from packageurl import PackageURL
 

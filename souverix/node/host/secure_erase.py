@@ -1,7 +1,5 @@
 """Deletes files so that their content is hard to recover."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tracks a node's controller addresses, both configured and received from the controller."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
@@ -95,7 +93,7 @@ class AddressBook:
             return default_addresses
         try:
             stored_addresses = from_stored_table(_StoredAddresses, json.loads(self._path.read_bytes()))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return default_addresses
         except (OSError, ValueError, TypeError) as error:
             self._log.warning("addresses_unreadable", cause=error)

@@ -3,8 +3,6 @@
 TLS alone is not enough, because the stream's peer may be any relay in the domain, even a revoked one.
 """
 
-from __future__ import annotations
-
 import hmac
 from datetime import UTC, datetime
 

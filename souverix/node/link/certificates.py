@@ -4,8 +4,6 @@ Relays also use this module to verify their agents' certificates. It never close
 server has accepted a renewed certificate, so that the new connection is known to work before the old one is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from datetime import UTC, datetime

@@ -4,8 +4,6 @@ The state machine decides what to do, and the agent executes its effects. Only o
 stream is cancelled before the next is opened.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -252,7 +250,7 @@ class LinkConnection:
                     self.link.record_sent(SendGoodbye(), self._now_s())
                     await call.done_writing()
                     self._state_changed.set()
-        except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+        except grpc.aio.AioRpcError, asyncio.InvalidStateError:
             return
 
     async def _watch(self) -> None:

@@ -3,8 +3,6 @@
 It combines `DialPlan`, which decides when to dial, with `souverix.dial`, which decides which route to use.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -10,8 +10,6 @@ do not all reconnect at once. The controller, which knows the fleet size, also p
 their attempts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 

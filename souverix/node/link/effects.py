@@ -1,7 +1,5 @@
 """Outputs of the link state machine: effects for its driver to execute, and permissions to send frames."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from souverix.agent.v1 import nodelink_pb2

@@ -1,7 +1,5 @@
 """Compares leader fences, so that a node can reject frames from a former leader."""
 
-from __future__ import annotations
-
 from souverix.agent.v1 import nodelink_pb2
 
 

@@ -4,15 +4,13 @@ The private key is generated locally and never leaves the machine. It is stored 
 enrollment can resume after a restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 from cryptography import x509
@@ -44,8 +42,6 @@ from souverix.trust.keys import to_pem as key_to_pem
 from souverix.trust.renewal import build_pinned_key_message, sign
 from souverix.trust.root_ca_rotation import must_renew, write_credentials
 
-T = TypeVar("T")
-
 Sign = Callable[[bytes], bytes]
 """Signs a message with the agent key that the controller has pinned."""
 
@@ -64,7 +60,7 @@ class PendingApproval:
         return cls(max(1.0, pending.retry_after.ToTimedelta().total_seconds()), pending.message)
 
 
-async def call_own_controller(
+async def call_own_controller[T](
     addresses: Sequence[str],
     credentials: files.Credentials,
     call: Callable[[VerifiedController, Any], Awaitable[T]],

@@ -11,8 +11,6 @@ To find the leader, the watch opens a stream and closes it without a hello. A st
 requests from the watch, unless it has several addresses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -15,8 +15,6 @@ There is no send queue. `sendable` lists the frames that may be sent, in priorit
 content from durable storage. Memory use therefore stays bounded on a slow stream.
 """
 
-from __future__ import annotations
-
 import math
 import secrets
 from collections import deque

@@ -1,7 +1,5 @@
 """The link's states, its transition table, and the frames allowed in each state."""
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Computes the link status shown by `status` and `doctor`. This module does no I/O; callers pass in the time."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from souverix.formatting import format_whole_duration

@@ -1,7 +1,5 @@
 """Builds the agent's response to a controller's challenge."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat

@@ -8,8 +8,6 @@ A CA rotation makes renewal due immediately. A machine that missed a rotation ca
 fail, it asks the enrollment listener whether the CAs have changed or its domain has moved.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ This module decides where each chunk and the replay end, and computes the hash c
 the backlog until the controller acknowledges them.
 """
 
-from __future__ import annotations
-
 import math
 
 from souverix.agent.v1 import nodelink_pb2

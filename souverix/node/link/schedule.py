@@ -4,8 +4,6 @@ A scheduled connection is a normal link that stays open until neither side has w
 with the normal backoff. The schedule uses only durations, so it does not depend on the node's wall clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

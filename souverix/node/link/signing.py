@@ -1,21 +1,16 @@
 """Helpers for using the node certificate's private key, which is stored in a file or a TPM."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TypeVar
 
 from souverix.tpm.errors import OtherTpmError, TpmClearedError
 from souverix.trust.files import Credentials
 from souverix.trust.keys import TlsKey, new_tls_key
 
-T = TypeVar("T")
-
 #: Errors that mean that the keys are permanently unusable on this host.
 KEY_LOSS_ERRORS = (TpmClearedError, OtherTpmError)
 
 
-async def run_with_key(credentials: Credentials, work: Callable[[], T]) -> T:
+async def run_with_key[T](credentials: Credentials, work: Callable[[], T]) -> T:
     """Runs a signing operation, on the TPM's thread if the keys are in a TPM. Raises TpmError."""
     if credentials.tpm_keys is None:
         return work()

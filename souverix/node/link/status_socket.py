@@ -5,8 +5,6 @@ attempt. The socket is in Linux's abstract namespace and is named after the stat
 permissions, so both ends check the peer's UID.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -4,8 +4,6 @@ New keys are first saved to a pending file, and replace the old keys only togeth
 can therefore be retried.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os
@@ -14,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -47,8 +45,6 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import MAX_KEY_BYTES, sign_with_tls_key
 from souverix.trust.renewal import tpm_claim_digest, tpm_claim_message
 from souverix.trust.root_ca_rotation import write_credentials
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,7 +87,7 @@ class TpmEnrollment:
             return outcome
         return files.Credentials(keys.tls, outcome.certificates, outcome.roots, keys)
 
-    async def _run_on_tpm(self, work: Callable[[], T]) -> T:
+    async def _run_on_tpm[T](self, work: Callable[[], T]) -> T:
         try:
             return await self.tpm.run(work)
         except TpmError as error:

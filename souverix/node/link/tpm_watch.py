@@ -1,7 +1,5 @@
 """Re-enrolls a running agent after its TPM was cleared or replaced, or to finish a switch to TPM keys."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Measurements are passive and generate no extra traffic.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import stat

@@ -4,8 +4,6 @@ TLS runs end to end between the machine and the controller, so the relay never s
 controller, and needs no valid certificate itself. Clients are unauthenticated, so all resources have fixed limits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

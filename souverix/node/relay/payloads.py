@@ -1,7 +1,5 @@
 """The relay's payload cache, which downloads each payload from the controller once and serves it to agents."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
@@ -42,7 +40,7 @@ class RelayPayloads(payload_pb2_grpc.PayloadServiceServicer, delta_pb2_grpc.Delt
 
     async def DownloadPayload(  # noqa: N802 gRPC method name
         self, request: payload_pb2.DownloadPayloadRequest, context: Any
-    ) -> AsyncGenerator[payload_pb2.DownloadPayloadResponse, None]:
+    ) -> AsyncGenerator[payload_pb2.DownloadPayloadResponse]:
         """Streams a payload, even while it is still being downloaded from the controller."""
         await self._authorize(context)
         source = self._payloads.read(request.digest, request.offset, request.chunk_bytes)
@@ -52,7 +50,7 @@ class RelayPayloads(payload_pb2_grpc.PayloadServiceServicer, delta_pb2_grpc.Delt
 
     async def DownloadPayloadPaced(  # noqa: N802 gRPC method name
         self, grants: AsyncIterator[payload_pb2.DownloadPayloadPacedRequest], context: Any
-    ) -> AsyncGenerator[payload_pb2.DownloadPayloadPacedResponse, None]:
+    ) -> AsyncGenerator[payload_pb2.DownloadPayloadPacedResponse]:
         """Streams a payload at the pace that the agent's flow control grants allow."""
         await self._authorize(context)
         async with _abort_on_error(context):

@@ -3,8 +3,6 @@
 The relay's host is also a node, whose agent connects to the relay's own listener.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace

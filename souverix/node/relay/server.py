@@ -9,8 +9,6 @@ Invariant: the relay never acknowledges a report. An agent keeps each report unt
 losing the relay's store loses no data that the agent still has.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -110,7 +108,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
 
     async def Connect(  # noqa: N802 gRPC method name
         self, request_iterator: AsyncIterator[Request], context: Any
-    ) -> AsyncGenerator[Response, None]:
+    ) -> AsyncGenerator[Response]:
         """Serves one agent's stream."""
         try:
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
@@ -123,7 +121,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
                     yield _build_goodbye(problem, REJECTED_RETRY_S, reason)
                     return
                 await self._wait_for_stored_batch(node, first_frame.hello.source)
-        except (TimeoutError, StopAsyncIteration):
+        except TimeoutError, StopAsyncIteration:
             yield _build_goodbye("the handshake timed out")
             return
         if not first_frame.HasField("hello"):
@@ -140,7 +138,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
 
     async def _proxy(
         self, session: RelaySession, hello: Request, requests: AsyncIterator[Request]
-    ) -> AsyncGenerator[Response, None]:
+    ) -> AsyncGenerator[Response]:
         """Forwards an agent's requests to the controller and yields the controller's responses."""
         stream = AgentStream()
         try:
@@ -179,7 +177,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
 
     async def _store_reports(
         self, hello: nodelink_pb2.AgentHello, requests: AsyncIterator[Request], context: Any
-    ) -> AsyncGenerator[Response, None]:
+    ) -> AsyncGenerator[Response]:
         """Stores an agent's reports. No acknowledgement is sent, so the agent disconnects at its idle timeout."""
         reconnect_event = self._reconnected
         if not self._can_buffer_reports(hello):

@@ -4,8 +4,6 @@ This module does no I/O. It must never modify the frames between nodes and the c
 heartbeats without a nonce, which are sent and acknowledged in batches.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import math
@@ -109,7 +107,7 @@ class AgentStream:
         self.is_closed = True
         self._changed.set()
 
-    async def frames(self) -> AsyncGenerator[nodelink_pb2.ConnectResponse, None]:
+    async def frames(self) -> AsyncGenerator[nodelink_pb2.ConnectResponse]:
         """Yields the frames for the agent until the stream ends."""
         while True:
             while self._queued_frames:

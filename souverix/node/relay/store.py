@@ -4,8 +4,6 @@ The relay stores one batch per node, exactly as the agent signed it, until the c
 pass. The relay must never acknowledge a report itself.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Forwards tunnels between a relay's agents and the controller. Only the controller can request a tunnel."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator
 from functools import partial
@@ -27,7 +25,7 @@ class RelayTunnels(tunnel_link_pb2_grpc.TunnelLinkServiceServicer):
 
     async def AttachTunnel(  # noqa: N802 gRPC method name
         self, requests: AsyncIterator[tunnel_link_pb2.AttachTunnelRequest], context: Any
-    ) -> AsyncGenerator[tunnel_link_pb2.AttachTunnelResponse, None]:
+    ) -> AsyncGenerator[tunnel_link_pb2.AttachTunnelResponse]:
         """Serves one tunnel. The controller validates the tunnel ID."""
         try:
             first = await read_first_request(requests)

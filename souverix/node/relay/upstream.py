@@ -3,8 +3,6 @@
 `RelaySession` handles the frames. This module must never respond to a node itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -132,7 +130,7 @@ class Upstream:
             return f"{error.code().name} {error.details()}", None
         except RelaySessionBroken as error:
             return str(error), None
-        except (TimeoutError, asyncio.InvalidStateError):
+        except TimeoutError, asyncio.InvalidStateError:
             return "timed out waiting for the controller's welcome message", None
         finally:
             self.channel = None

@@ -1,7 +1,5 @@
 """A script's declaration, `NAME.toml`, and the validation of parameter values against it."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Checks that only the node's owner can have written a script."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -6,17 +6,13 @@ connection that ends without a reply means that the script's outcome is unknown.
 During a self-update the two processes run different versions, so both ignore unknown fields.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass, field
 from enum import StrEnum
-from typing import Final, TypeVar
+from typing import Final
 
 from souverix.node.scripts.declaration import Declaration
 from souverix.settings.stored import from_stored_table
-
-T = TypeVar("T")
 
 MAX_MESSAGE_BYTES: Final = 8 * 1024 * 1024
 """Size limit for a message. It holds three captured streams, even if JSON escapes every byte."""
@@ -111,7 +107,7 @@ def encode(message: Request | Invocation | Reply) -> bytes:
     return json.dumps(asdict(message)).encode() + b"\n"
 
 
-def decode(kind: type[T], line: bytes) -> T:
+def decode[T](kind: type[T], line: bytes) -> T:
     """Decodes a message. Raises ValueError if the line is incomplete or invalid."""
     try:
         table = json.loads(line)

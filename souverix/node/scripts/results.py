@@ -4,8 +4,6 @@ The order matters, because half of a secret would not be recognized. The supervi
 is masked, so the bytes next to that cut, which may be part of a secret, are dropped too.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Collection

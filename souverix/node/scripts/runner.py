@@ -1,7 +1,5 @@
 """The agent's interface to scripts, which run either as its own descendants or in the updater service."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -4,8 +4,6 @@ The arguments are the configuration file and the agent's state directory. The ag
 only select a script and set its parameters. Everything else comes from files that the agent cannot write.
 """
 
-from __future__ import annotations
-
 import socket
 import sys
 from functools import partial

@@ -3,8 +3,6 @@
 Nothing is cached, so a new script needs no restart, and each run checks the files as they are at that time.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Iterator, Mapping

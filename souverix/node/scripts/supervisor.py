@@ -11,8 +11,6 @@ daemon that forks twice, calls setsid and clears its environment remains its des
 Standard input is the socket to the agent (see `protocol`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno
@@ -26,12 +24,10 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from souverix.node.scripts.protocol import MAX_MESSAGE_BYTES, Capture, Invocation, Outcome, Reply, decode, encode
 from souverix.node.updates.updater import RUN_VARIABLE, TERMINATION_GRACE_S
-
-T = TypeVar("T")
 
 LINGER_S: Final = 1.0
 """How long the children of a finished script may keep running, so that a pipeline can flush its output."""
@@ -219,7 +215,7 @@ def supervise(invocation: Invocation, channel: socket.socket) -> Reply | None:
     return _Run(channel).run(invocation)
 
 
-def answer(kind: type[T], handle: Callable[[T, socket.socket], Reply | None]) -> None:
+def answer[T](kind: type[T], handle: Callable[[T, socket.socket], Reply | None]) -> None:
     """Reads one message from the socket on standard input, and sends the reply of `handle`, if there is one."""
     with socket.socket(fileno=sys.stdin.fileno()) as channel, contextlib.suppress(ConnectionError):
         channel.setblocking(True)

@@ -5,8 +5,6 @@ therefore never follows symlinks, reads only regular files, and never writes a f
 protobuf or asyncio.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

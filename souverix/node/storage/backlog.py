@@ -15,8 +15,6 @@ Events are not snapshots, so they are never superseded or dropped; `local_events
 the kind "event PROGRAM", so that they can be counted per program.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 

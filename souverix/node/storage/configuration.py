@@ -6,8 +6,6 @@ Only `NAME.json` contains plaintext secrets. `.NAME.json` stores the encrypted v
 are in a TPM, a file that contains secrets is a symlink to tmpfs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from dataclasses import dataclass

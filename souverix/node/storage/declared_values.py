@@ -7,8 +7,6 @@ The node also remembers whether each component has reached the last spec that it
 until the node reports it as applied, so an edit is delivered without a per-node record in the event log.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 The private key never leaves the state directory. Fences are compared in `souverix.node.link`.
 """
 
-from __future__ import annotations
-
 import secrets
 from contextlib import closing
 from pathlib import Path

@@ -5,8 +5,6 @@ therefore answered from the ledger instead of running again, even after a crash.
 store actions, so nothing can start from it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, StrEnum, auto
 from typing import Final

@@ -6,8 +6,6 @@ service also reads it, so this module must not import gRPC, protobuf or asyncio.
 If the node's keys are in a TPM, the agent replaces that file with local keys on tmpfs (see `tpm_secrets`).
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import math
@@ -293,7 +291,7 @@ class NodeSecrets:
         try:
             entries = json.loads(self._files.read(SECRETS_FILE))
             return {key: (tuple(map(str, field_path)), str(text)) for key, (field_path, text) in entries.items()}
-        except (OSError, ValueError, TypeError, AttributeError):
+        except OSError, ValueError, TypeError, AttributeError:
             return {}
 
     def _ciphertexts_by_id(self) -> dict[str, str]:

@@ -1,7 +1,5 @@
 """The state directory's format version, which every process checks before writing to the directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from souverix.formats.data_directory import DirectoryFormat, UnsupportedFormat

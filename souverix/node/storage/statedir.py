@@ -13,8 +13,6 @@ own rows. Rows are keyed by node, so that the nodes of a simulated fleet can sha
     DIR/config/NAME.json          configuration documents
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import fcntl
@@ -24,15 +22,12 @@ import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import TypeVar
 
 from souverix.files import make_private_directory
 from souverix.node.clock import wait_for_any
 from souverix.node.errors import DiskUnwritable, StateDirUnusable, StateUnavailable
 from souverix.node.logs import EventLog
 from souverix.node.storage.state_format import STATE_FORMAT, check_state_format
-
-T = TypeVar("T")
 
 BUSY_TIMEOUT_S = 5.0
 """How long a write waits for a reader such as `souverix-node status`. Readers finish in milliseconds."""
@@ -285,7 +280,7 @@ def check_owner(path: Path, stored_nodes: list[str], node: str) -> None:
         )
 
 
-async def open_when_writable(open_function: Callable[[], T], stop: asyncio.Event) -> T | None:
+async def open_when_writable[T](open_function: Callable[[], T], stop: asyncio.Event) -> T | None:
     """Retries `open_function` until the disk is writable, and returns its result. Returns None if `stop` is set."""
     has_logged = False
     while not stop.is_set():

@@ -1,7 +1,5 @@
 """The tmpfs directories that store plaintext secrets on nodes with TPM keys."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

@@ -4,8 +4,6 @@ TPMs are slow, so the TPM decrypts each secret only once, on arrival, and unwrap
 Everything else uses the local keys on tmpfs (see `node_secrets`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import threading

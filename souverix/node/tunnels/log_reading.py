@@ -1,7 +1,5 @@
 """Runs a command that prints a log, and masks the node's secrets in its output."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
@@ -23,7 +21,7 @@ async def stream_command_output(command: Sequence[str], mask: Callable[[str], st
     """Yields a command's masked output as a tunnel's local side. Reading raises `OSError` if the command fails."""
     process = await asyncio.create_subprocess_exec(*command, stdin=DEVNULL, stdout=PIPE, stderr=STDOUT)
 
-    async def read_masked() -> AsyncGenerator[bytes, None]:
+    async def read_masked() -> AsyncGenerator[bytes]:
         text = ""
         async for lines in _read_complete_lines(process.stdout):
             text = await asyncio.to_thread(mask, lines.decode(errors="surrogateescape"))

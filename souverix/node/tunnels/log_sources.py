@@ -3,8 +3,6 @@
 Container logs are read from the journal, because podman cannot run inside the agent's systemd sandbox.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Serves the tunnels that the controller requests. Only ports and logs that the node's owner allows are reachable."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

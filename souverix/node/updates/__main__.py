@@ -7,8 +7,6 @@ Without that option, the process is a standalone service that may be more privil
 updaters' files in STATE_DIR-updates, which the agent cannot write, and also runs the node's scripts.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import select

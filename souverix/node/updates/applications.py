@@ -5,8 +5,6 @@ the manifest of a release that has passed signature verification. Adding and rem
 updates.
 """
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Compares a component's measured state with the target of an update or rollback."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from souverix.component_versions import explain_irreversible

@@ -16,8 +16,6 @@ new target starts that rollback early, but never interrupts a verb.
 `states` lists all transitions. The design is specific to Souverix.
 """
 
-from __future__ import annotations
-
 import fcntl
 import time
 from collections.abc import Callable, Mapping
@@ -25,7 +23,6 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
-from typing import TypeVar
 
 from souverix.node.logs import EventLog
 from souverix.node.storage.agent_files import AgentFiles
@@ -97,8 +94,6 @@ updater that restarts this process would loop forever.
 
 #: The update states during which a drain continues. In any other state, the component can return to service.
 _DRAINED_STATES = (UpdateState.STAGING, UpdateState.APPLYING, UpdateState.VERIFYING, UpdateState.ROLLING_BACK)
-
-T = TypeVar("T")
 
 
 class Component:
@@ -345,7 +340,7 @@ class Component:
         try:
             with self._agent_files.open(RESTART_LOCK_FILE) as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except (BlockingIOError, FileNotFoundError):
+        except BlockingIOError, FileNotFoundError:
             return False
         self._target = self._target.persistent or Target()
         return True
@@ -568,7 +563,7 @@ class Component:
 
     # Persistence.
 
-    def _read(self, kind: type[T]) -> T | None:
+    def _read[T](self, kind: type[T]) -> T | None:
         """Reads the target file or the component record. Returns None if it is missing, or renames it if it is
         corrupt.
         """

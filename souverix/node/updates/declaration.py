@@ -1,7 +1,5 @@
 """The settings for components, applications and scripts, which both the agent and the updater service read."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field, fields
 from itertools import islice

@@ -5,8 +5,6 @@ write, and processes cannot set it. Disk corruption does not change the ctime, s
 and once a day.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os
@@ -73,7 +71,7 @@ class FileChecker:
         name, _, link_target = name.partition(b"//")
         try:
             problem = self._check_file(b"%s/%s" % (root, name), kind, link_target, intact_fingerprints)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             problem = "is missing"
         except OSError as error:
             if error.errno not in _CORRUPTION_ERRNOS:

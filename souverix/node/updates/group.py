@@ -10,8 +10,6 @@ A group has no state of its own. Each member decides from the other members' rec
 design is specific to Souverix.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Protocol

@@ -9,8 +9,6 @@ On failure, it prints the reason. It exits with `EXIT_REJECTED` if the image can
 with `EXIT_TEMPFAIL` otherwise.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

@@ -7,8 +7,6 @@
 The agent cannot write to any of these paths.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

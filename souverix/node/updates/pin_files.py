@@ -1,7 +1,5 @@
 """The files that define a node's pinned signers: the owner's pins file and the key rotations from the controller."""
 
-from __future__ import annotations
-
 import json
 import stat
 from collections.abc import Iterable

@@ -6,8 +6,6 @@ The agent writes the desired state to `target.json`. The updater service writes 
 During a self-update the two processes run different versions, so both ignore unknown fields.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re
@@ -16,7 +14,7 @@ from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 from functools import lru_cache
 from pathlib import Path
-from typing import Annotated, Any, TypeVar, cast
+from typing import Annotated, Any, cast
 
 from souverix.files import write_durably
 from souverix.node.updates.states import UpdateState
@@ -24,8 +22,6 @@ from souverix.settings.applications import REMOVALS, is_updater_satisfied
 from souverix.settings.config_files import select_labels
 from souverix.settings.declaration import Rule
 from souverix.settings.stored import from_stored_table
-
-T = TypeVar("T")
 
 TARGET_FILE = "target.json"
 RECORD_FILE = "record.json"
@@ -483,7 +479,7 @@ def write_record(directory: Path, record: Target | ComponentRecord) -> None:
     write_durably(directory / name, encode_record(record), private=True)
 
 
-def read_record(directory: Path, kind: type[T]) -> T | None:
+def read_record[T](directory: Path, kind: type[T]) -> T | None:
     """Reads a target or record, or returns None if there is none. Raises ValueError if it is corrupt, or OSError."""
     file = directory / (TARGET_FILE if kind is Target else RECORD_FILE)
     try:
@@ -505,7 +501,7 @@ def _parse_polled_file(file: Path, content: bytes) -> Target | ComponentRecord:
     return parse_record(content, ComponentRecord, file)
 
 
-def parse_record(content: bytes, kind: type[T], file: Path) -> T:
+def parse_record[T](content: bytes, kind: type[T], file: Path) -> T:
     """Parses a target or record. Raises ValueError if it is corrupt. `file` is used only in error messages."""
     table: Any = json.loads(content)
     if not isinstance(table, dict):

@@ -4,8 +4,6 @@ Scripts run in other processes, which must not wait for an update and cannot tru
 agent can write it. So the updater service keeps the result of its own last inspection in its work directory.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from dataclasses import asdict, dataclass, field
@@ -69,7 +67,7 @@ def read_release_scripts(work_directory: Path) -> ReleaseScripts | None:
     """Returns the record in a component's work directory. The next inspection replaces an unreadable record."""
     try:
         return from_stored_table(ReleaseScripts, json.loads((work_directory / _FILE).read_bytes()))
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return None
 
 

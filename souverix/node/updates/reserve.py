@@ -4,8 +4,6 @@ The program that filled the disk usually takes any space that becomes free. The 
 one operation at a time, and only by half, so that losing the released space does not prevent the next operation.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

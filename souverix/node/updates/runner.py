@@ -1,7 +1,5 @@
 """Runs a component's updater and hook, and prepares their files and environment variables."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

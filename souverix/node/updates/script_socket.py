@@ -4,8 +4,6 @@ Each connection is handed to a process of its own (`souverix.node.scripts.servic
 therefore share no thread and no lock, and this process never parses a request.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

@@ -8,8 +8,6 @@ crash loop that fails every other inspection gains 0.9 per cycle, and soon fails
 Souverix.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from souverix.node.updates.declaration import ComponentSettings

@@ -1,7 +1,5 @@
 """The update state machine: its states, and every transition with its rationale."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Runs an updater as a subprocess and parses its output."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

@@ -11,8 +11,6 @@ no staged entry for 9.9, so `apply` runs without a version and the installed rel
 `verifier` checks the signatures. The design is specific to Souverix.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

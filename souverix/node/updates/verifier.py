@@ -4,8 +4,6 @@ Reads a JSON `VerifierRequest` from standard input and prints a `VerifierRespons
 the updater service does not keep the cryptography libraries in memory. Writes no files and reads no clock.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hashlib

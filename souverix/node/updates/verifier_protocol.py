@@ -3,8 +3,6 @@
 After an agent upgrade, the verifier is newer than the running service, so the response must never gain new fields.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from souverix.node.updates.records import EffectivePins, Release, Target, VerificationGrade

@@ -5,8 +5,6 @@ cannot write, and copies each payload there before verifying its digest. An imag
 `image_archive`).
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -3,8 +3,6 @@
 An interrupted command may run again. `ledger` and `commands` handle delivery.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 The updater service does not trust the agent, and repeats all checks.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ The updater service changes managed components (`souverix.node.work.components`)
 the agent only stores the configuration as a file (`souverix.node.storage.configuration`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time
@@ -13,7 +11,6 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 
 from souverix.agent.v1 import action_pb2
 from souverix.node.clock import wait_for_any
@@ -46,8 +43,6 @@ Output = dict[str, Json]
 
 #: Downloads a payload by digest into a directory. Raises PayloadError or OSError.
 Fetch = Callable[[str, Path], Awaitable[object]]
-
-T = TypeVar("T")
 
 
 class _DownloadInterrupted(UpdateFailed):
@@ -433,7 +428,7 @@ def _build_no_updater_error(names: Collection[str]) -> UpdateFailed:
     return UpdateFailed(f"this node has no updater for {', '.join(sorted(names))}")
 
 
-async def _change_concurrently(targets: Mapping[str, T], change: Callable[[str, T], Awaitable[object]]) -> None:
+async def _change_concurrently[T](targets: Mapping[str, T], change: Callable[[str, T], Awaitable[object]]) -> None:
     """Applies `change` to all components concurrently, because a download can take hours.
 
     Raises one UpdateFailed that lists all failed components. Other exceptions propagate unchanged.

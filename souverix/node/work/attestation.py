@@ -5,8 +5,6 @@ describes the signed format. The signature proves that a statement comes from th
 lie. Only the PCRs in a TPM quote are independent of the host.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace

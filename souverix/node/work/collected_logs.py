@@ -1,7 +1,5 @@
 """Collects the node's configured logs into an archive, which the node inventory references as a blob."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Sequence
 from pathlib import Path

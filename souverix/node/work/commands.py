@@ -10,13 +10,11 @@ change that has waited never starts: when its turn comes, the agent asks the con
 The agent reports that a command never ran only if it knows that; see `Commands._decline`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import dataclass, field, replace
-from typing import Final, NoReturn, TypeVar
+from typing import Final, NoReturn
 
 from souverix.agent.v1 import action_pb2, nodelink_pb2
 from souverix.command_lanes import LANE_LIMITS, Lane, get_lane
@@ -43,7 +41,6 @@ from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
 from souverix.trust.documents import document_to_struct
 from souverix.v1 import command_pb2, script_pb2
 
-T = TypeVar("T")
 Result = nodelink_pb2.CommandResult
 
 MAX_COMMAND_ID_BYTES = 200
@@ -446,7 +443,7 @@ class Commands:
         state = command_pb2.DeliveryState.Name(result.state).removeprefix("DELIVERY_STATE_")
         self._log.info("command_finished", command=result.command_id, state=state, error=result.error_message)
 
-    async def _retry(self, command_id: str, write: Callable[[], T]) -> T:
+    async def _retry[T](self, command_id: str, write: Callable[[], T]) -> T:
         """Repeats a ledger write until it succeeds, because the controller sends a frame only once per connection."""
         while True:
             try:

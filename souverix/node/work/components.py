@@ -3,8 +3,6 @@
 The agent writes targets for the updater service (`souverix.node.updates`) and reads the service's records.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl
@@ -15,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import takewhile
 from pathlib import Path
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 from souverix.files import write_durably
 from souverix.node.clock import timestamp, wait_for_any
@@ -40,8 +38,6 @@ from souverix.payloads.files import payload_file_name
 from souverix.settings.applications import PURGED, REMOVALS
 from souverix.trust.documents import document_to_struct, sha256_digest
 from souverix.v1 import node_pb2
-
-T = TypeVar("T")
 
 POLL_S = 1.0
 """Interval at which the records are polled."""
@@ -480,7 +476,7 @@ class Components:
             return False
         return time.monotonic() - seen_s > record.health_ttl_s
 
-    def _read(self, name: str, kind: type[T]) -> T | None:
+    def _read[T](self, name: str, kind: type[T]) -> T | None:
         try:
             return read_record(self._directory / name, kind)
         except (OSError, ValueError) as error:

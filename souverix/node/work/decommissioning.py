@@ -4,8 +4,6 @@ Hooks are invoked like updaters (docs/reference/updaters.md), with the step as t
 because a hook that is interrupted by a power loss runs again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from pathlib import Path

@@ -5,8 +5,6 @@ A client sends each event as one line of JSON. The agent replies with one line: 
 fields.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -91,7 +89,7 @@ async def _serve_connection(reader: asyncio.StreamReader, writer: asyncio.Stream
             writer.write(f"{response}\n".encode())
     except ValueError:
         writer.write(f"error: a line must not exceed {MAX_LINE_BYTES} bytes\n".encode())
-    except (TimeoutError, ConnectionError):
+    except TimeoutError, ConnectionError:
         # Abort instead of closing, because unread responses would keep the file descriptor open.
         writer.transport.abort()
 

@@ -1,7 +1,5 @@
 """Runs hooks configured by the node owner. Hooks are killed when the agent stops, or restarts after a crash."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from dataclasses import replace

@@ -4,8 +4,6 @@ Events are queued in the backlog with other reports. An accepted event is always
 are rejected and old ones are never dropped.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Mapping

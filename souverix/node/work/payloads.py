@@ -1,7 +1,5 @@
 """Downloads payloads (artifact content) to the node."""
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import aclosing, closing
 from functools import partial

@@ -1,7 +1,5 @@
 """The agent's part in release verification: storing key rotations for the updater service and reporting results."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

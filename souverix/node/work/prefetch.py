@@ -1,7 +1,5 @@
 """Prefetches the payloads of upcoming versions, for example before a maintenance window. Installs nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

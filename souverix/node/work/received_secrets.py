@@ -3,8 +3,6 @@
 On a TPM-backed node, it also restores secrets after a reboot, and removes them from disk when keys move to the TPM.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

@@ -5,8 +5,6 @@ when the last report is old. Small fluctuations in noisy values are ignored. Val
 rather than the last observation, so gradual drift is still reported eventually.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable, Mapping

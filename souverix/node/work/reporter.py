@@ -1,7 +1,5 @@
 """Creates node state and host inventory reports, and queues them in the backlog whether or not the node is online."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Encodes the node's script catalogue as a blob, which the node inventory references."""
 
-from __future__ import annotations
-
 from souverix.node.host.packages import CHUNK_BYTES, Blob, split_into_chunks
 from souverix.scripts import CATALOG_BLOB_NAME
 from souverix.v1 import script_pb2

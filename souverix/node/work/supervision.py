@@ -1,7 +1,5 @@
 """Supervises the updater service as a child process, on nodes where no service manager runs it."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

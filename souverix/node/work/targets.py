@@ -1,7 +1,5 @@
 """Validates the specs that a controller sends, and converts them to component targets."""
 
-from __future__ import annotations
-
 import base64
 
 from google.protobuf.message import Message

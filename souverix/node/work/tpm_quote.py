@@ -1,7 +1,5 @@
 """Signs an attestation statement with a TPM quote of the boot PCRs."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

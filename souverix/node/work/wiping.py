@@ -8,8 +8,6 @@ The keys are deleted first, so the order and a pre-signed confirmation are writt
 then on the agent does nothing but wipe, even after a restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -98,7 +96,7 @@ async def watch_for_order(
         try:
             order, domain = await fetch_wipe_order(enrollment, certificate.current())
             _write_order(Path(settings.state_dir), await _build_order(order, domain, settings, enrollment, certificate))
-        except (JoinRejected, JoinUnavailable):
+        except JoinRejected, JoinUnavailable:
             pass
         except OSError as error:
             EventLog(settings.node).error("disk_write_failed", cause=error)
@@ -149,7 +147,7 @@ def _is_enrolled_again(order: StoredWipeOrder) -> bool:
     confirmation = join_pb2.ConfirmWipeRequest.FromString(bytes.fromhex(order.confirmation))
     try:
         current_certificate = parse_pem(Path(order.certificate).read_bytes())[0]
-    except (OSError, TrustError):  # The certificate was deleted or partially overwritten.
+    except OSError, TrustError:  # The certificate was deleted or partially overwritten.
         return False
     return to_der(current_certificate) != confirmation.certificate
 

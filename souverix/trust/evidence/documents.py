@@ -5,8 +5,6 @@ Documents that parsers could interpret differently are rejected (RFC 8259 sectio
 non-finite numbers or invalid Unicode.
 """
 
-from __future__ import annotations
-
 import codecs
 import json
 import re

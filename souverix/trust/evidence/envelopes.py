@@ -9,8 +9,6 @@ Two formats are supported, and both are represented as an `Envelope` containing 
 Signatures are verified over the raw payload. Key IDs are only hints, so every trusted key is tried.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import json

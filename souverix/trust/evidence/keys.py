@@ -1,7 +1,5 @@
 """Signature verification for the key types used in software signing."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any, Final, TypeGuard
 

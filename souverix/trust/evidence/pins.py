@@ -4,8 +4,6 @@ Pins are a TOML document. A rotation is a DSSE envelope containing the next gene
 must be signed by a threshold of the previous generation's signers. Verification does not depend on the clock.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import tomllib

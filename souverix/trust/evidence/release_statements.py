@@ -1,7 +1,5 @@
 """Signed release statements (in-toto in DSSE), which bind a component, version and counter to a digest."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Sequence

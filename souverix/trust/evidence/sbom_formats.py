@@ -1,7 +1,5 @@
 """Recognizes unsupported SBOM formats by their first bytes, so that even an oversized file gets a specific error."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Damages one of a controller's files at random, aiming at the bytes that are in use."""
 
-from __future__ import annotations
-
 import random
 import struct
 from pathlib import Path

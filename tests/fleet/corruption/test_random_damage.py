@@ -4,8 +4,6 @@ Use `--seeds` and `--first-seed` to run more trials. A seed selects the file and
 random keys, so the exact byte can differ between runs; the files of a failed trial are kept.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import shutil

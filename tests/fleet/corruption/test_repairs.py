@@ -1,7 +1,5 @@
 """A controller repairs a damaged checkpoint by itself, and reports a damaged log."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Names the cause of every version that an updater installs. `tests.support.causes` has the rule."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from typing import NamedTuple

@@ -4,8 +4,6 @@ An unlabelled claim must be true now, and a last known claim at the time that it
 fleet at rest must also stop giving that answer. This module imports only the API's messages from the product.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Mapping
 

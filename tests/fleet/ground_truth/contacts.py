@@ -9,8 +9,6 @@ began, unless an administrator has lifted the node's hold. A controller's own co
 The truth does not use the holds. It compares the changes that each controller stores before and after a transfer.
 """
 
-from __future__ import annotations
-
 import base64
 import itertools
 from collections.abc import Callable

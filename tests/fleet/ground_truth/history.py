@@ -1,7 +1,5 @@
 """Generates and runs a seeded history of faults and operator actions."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections import defaultdict

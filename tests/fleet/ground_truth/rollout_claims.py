@@ -5,8 +5,6 @@ so they are compared with everything that has happened so far. This module impor
 product.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """No controller claims a status that is not true, whatever has happened to the fleet."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.fleet.fleet import Fleet

@@ -7,8 +7,6 @@ A controller *knows* if it has executed the revocation, or shows a policy that t
 once it has installed that policy's version.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import tempfile

@@ -3,8 +3,6 @@
 Times are seconds since the epoch, on the virtual clock.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import defaultdict

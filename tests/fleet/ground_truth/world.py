@@ -4,8 +4,6 @@ global ─┬─ region ─┬─ zone-a
         └─ zone-b  └─ island (air-gapped)
 """
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 import time

@@ -1,7 +1,5 @@
 """Records the test archive of the current version: `python -m tests.fleet.released_data`."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The archives contain private keys, which belong only to this test fleet.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """This build reads the data directories, backup, bundles and agent state that each release has written."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """Shell completion times out if the controller does not respond. The timeout runs in real time."""
 
-from __future__ import annotations
-
 import time
 
 import grpc

@@ -1,7 +1,5 @@
 """`souverixctl` with other programs: an editor, and the reader of a pipe."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.process.ctl import Ctl

@@ -1,7 +1,5 @@
 """`souverixctl` as a process: shell completion, signals, closed pipes and lazy imports."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

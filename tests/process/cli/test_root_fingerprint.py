@@ -1,7 +1,5 @@
 """OpenSSL agrees with the root fingerprint that `souverixctl pki` prints."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from pathlib import Path

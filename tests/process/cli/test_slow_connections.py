@@ -1,7 +1,5 @@
 """The Python client over slow and silent TCP connections."""
 
-from __future__ import annotations
-
 from souverix.client import AsyncClient, Context
 from souverix.v1 import node_pb2
 from tests.unit.cli.conftest import Serve

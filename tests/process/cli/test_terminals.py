@@ -1,7 +1,5 @@
 """`souverixctl` output on a real terminal."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pty

@@ -1,7 +1,5 @@
 """Fixtures for the console tests: a sample federation and a browser."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Runs a console for a controller, and reads its pages as a browser does."""
 
-from __future__ import annotations
-
 import html
 import re
 import ssl

@@ -4,8 +4,6 @@ It has TLS and RBAC. Of its two zones, the harbour is connected and the mine is 
 so that a page can be compared with the API.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """Node details, and single and bulk node actions in the console, subject to the user's permissions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The console in a real browser: live updates, stale page warnings, and use without JavaScript or a mouse."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The console does not import the command line at startup."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

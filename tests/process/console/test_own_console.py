@@ -1,7 +1,5 @@
 """The console shows a real controller's fleet, and changes it only after a confirmation."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Iterator

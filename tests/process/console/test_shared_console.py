@@ -1,7 +1,5 @@
 """Users sign in to a shared console, and their own roles determine what they can see and do."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Opens a console in a real browser."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

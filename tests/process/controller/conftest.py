@@ -1,7 +1,5 @@
 """These tests run a controller in the test's own process, but in real time and with real sockets."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.features.attention import api as attention_service

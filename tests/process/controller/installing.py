@@ -1,7 +1,5 @@
 """Runs `souverix-controller init` in the test's process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from click.testing import CliRunner

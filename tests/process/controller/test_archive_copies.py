@@ -1,7 +1,5 @@
 """Archive segments are copied to a directory or to S3 before a child process prunes them."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Controllers create deltas between component releases, subject to access checks and a budget."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """`souverix-controller dev` prints working commands, does not expose the host, and cleans up on exit."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Advisory feeds are downloaded over HTTP on a schedule."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing, suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A controller can spawn subprocesses while it serves RPCs."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

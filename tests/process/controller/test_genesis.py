@@ -1,7 +1,5 @@
 """`check`, which binds the listeners, accepts the files from `keygen` and `genesis`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from souverix.internal.v1 import records_pb2

@@ -1,7 +1,5 @@
 """The HTTP health checks, and the limits that protect their unauthenticated listener."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack, closing
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """`init`, `join` and `restore` run as root, and must not let the service user or the leader escalate privileges."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pwd

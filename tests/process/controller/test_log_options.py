@@ -1,7 +1,5 @@
 """`init` selects a supervised etcd by default, and checks it before writing anything."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

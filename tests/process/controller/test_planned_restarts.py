@@ -1,7 +1,5 @@
 """A plan says which nodes would restart a component. The real renderer compares the files."""
 
-from __future__ import annotations
-
 import gzip
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The controller as a process: startup, signals and exit codes."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

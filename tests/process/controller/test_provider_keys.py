@@ -1,7 +1,5 @@
 """A controller fetches its OIDC provider's keys, and uses a cached copy while it is disconnected."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

@@ -1,7 +1,5 @@
 """A controller rebuilds its state when a stream revocation invalidates events that it has already applied."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Iterator

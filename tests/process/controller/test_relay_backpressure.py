@@ -1,7 +1,5 @@
 """A relay that stops reading its stream, with real HTTP/2 flow control."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -1,7 +1,5 @@
 """A backup restores to a consistent log even if old events are pruned while the backup runs."""
 
-from __future__ import annotations
-
 import io
 from dataclasses import replace
 from pathlib import Path

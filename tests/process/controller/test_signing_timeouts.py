@@ -1,7 +1,5 @@
 """Signing requests time out while the signing thread is blocked, which the virtual clock cannot simulate."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

@@ -1,7 +1,5 @@
 """The SQLite log's leader lock across processes."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Copies of the store, taken in real time while its thread writes, are consistent."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Sync sessions over TCP connections that stall or lose responses."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

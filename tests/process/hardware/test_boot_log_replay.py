@@ -1,7 +1,5 @@
 """Boot logs are checked against swtpm and tpm2-tools."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

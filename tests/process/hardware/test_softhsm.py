@@ -1,7 +1,5 @@
 """Keys in a PKCS#11 token, with SoftHSM."""
 
-from __future__ import annotations
-
 import os
 from concurrent.futures import ThreadPoolExecutor
 

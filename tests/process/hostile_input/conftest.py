@@ -2,8 +2,6 @@
 limited number of audit entries may have been added.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

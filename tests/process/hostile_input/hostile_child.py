@@ -1,7 +1,5 @@
 """A scripted child controller with a real key, which signs real batches and sends arbitrary frames."""
 
-from __future__ import annotations
-
 import queue
 import time
 from collections.abc import Callable, Iterator

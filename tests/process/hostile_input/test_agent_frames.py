@@ -1,7 +1,5 @@
 """An agent that sends invalid frames is disconnected with a reason."""
 
-from __future__ import annotations
-
 import uuid
 from typing import Any
 

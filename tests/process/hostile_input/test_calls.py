@@ -1,7 +1,5 @@
 """Invalid requests to any method return a gRPC status that explains the error."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import Any

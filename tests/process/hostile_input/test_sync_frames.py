@@ -1,7 +1,5 @@
 """Invalid sync frames from a child either have no effect or close the session with a reason."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

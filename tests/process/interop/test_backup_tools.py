@@ -1,7 +1,5 @@
 """Standard tools can read backup files."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

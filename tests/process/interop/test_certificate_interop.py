@@ -1,7 +1,5 @@
 """Go (grpcurl) and OpenSSL accept every kind of certificate and request that Souverix creates."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 `.ci/run` uses Debian 12's rpm 4.18.0, and `.ci/release newer-rpm` uses conda-forge's rpm 4.20.1.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -36,7 +34,7 @@ PACKAGES = (
     ("ImageMagick-c++", "7.1~rc1^git2", "noarch", "Epoch: 0"),
 )
 
-# An unprivileged user may be unable to read the Python installation, so all imports come first. Since Python 3.14,
+# An unprivileged user may be unable to read the Python installation, so all imports come first.
 # `Path.as_uri` imports `urllib.request` on its first call.
 READER = """
 import json, os, pathlib, sys, urllib.request

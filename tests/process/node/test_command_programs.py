@@ -1,7 +1,5 @@
 """Log collection, which runs journalctl."""
 
-from __future__ import annotations
-
 import io
 import os
 import tarfile

@@ -1,7 +1,5 @@
 """A real agent and its updater service manage a component that consists of two files."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import json

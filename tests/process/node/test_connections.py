@@ -1,7 +1,5 @@
 """The agent finds its own TCP connections to a controller."""
 
-from __future__ import annotations
-
 import os
 import socket
 

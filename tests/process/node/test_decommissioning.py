@@ -1,7 +1,5 @@
 """Decommissioning hooks configured by the node's owner."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

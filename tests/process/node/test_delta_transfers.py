@@ -1,7 +1,5 @@
 """Payloads are transferred as deltas from the receiver's release, with a fallback to the full payload."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import os
@@ -274,7 +272,7 @@ def test_available_memory_respects_host_and_cgroup_limits(tmp_path: Path) -> Non
 
 
 def test_the_agent_does_not_load_zstd() -> None:
-    # From Python 3.14 on, `shutil` itself imports `compression.zstd`.
+    # `shutil` itself imports `compression.zstd`.
     program = (
         "import shutil, sys; before = set(sys.modules); import souverix.node.process; "
         "print([name for name in sys.modules.keys() - before if 'zstd' in name])"

@@ -1,7 +1,5 @@
 """A relay limits how much a waiting enrollment connection may send."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

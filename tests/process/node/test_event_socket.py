@@ -1,7 +1,5 @@
 """The node event socket, with a real agent and CLI."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket as sockets
@@ -130,7 +128,7 @@ async def test_client_that_does_not_read_responses_is_disconnected(
                 connection.send(b"no event\n" * 1_000)
             except BlockingIOError:
                 return False
-            except (BrokenPipeError, ConnectionResetError):
+            except BrokenPipeError, ConnectionResetError:
                 return True
             return False
 

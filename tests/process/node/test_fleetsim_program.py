@@ -1,7 +1,5 @@
 """The simulator as a real process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from click.testing import CliRunner

@@ -1,7 +1,5 @@
 """Secrets are masked in the output of a real log program."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from souverix.node.tunnels.log_reading import LINE_OMITTED, MAX_LINE_BYTES, stream_command_output

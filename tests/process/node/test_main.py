@@ -1,7 +1,5 @@
 """`souverix-node` as a real process: startup, shutdown and status."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

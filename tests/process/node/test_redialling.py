@@ -1,7 +1,5 @@
 """Agent and relay reconnection, with real sockets and two replicas."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

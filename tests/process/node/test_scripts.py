@@ -1,7 +1,5 @@
 """Real scripts and their processes, under the agent and under the updater service."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

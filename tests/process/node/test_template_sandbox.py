@@ -1,7 +1,5 @@
 """Templates are rendered in a sandboxed child process."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """A tunnel applies backpressure to the caller's socket."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

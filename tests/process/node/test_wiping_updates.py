@@ -1,7 +1,5 @@
 """A wipe stops the updater service and deletes keys behind symbolic links."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

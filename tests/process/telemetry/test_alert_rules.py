@@ -1,7 +1,5 @@
 """Prometheus accepts the shipped alert rules, and they fire when they should."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Spans and metrics are buffered on disk, up to a limit, while the receiver is unreachable."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Iterator

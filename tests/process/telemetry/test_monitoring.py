@@ -1,7 +1,5 @@
 """The alerting rules and the dashboard use metrics that controllers export."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Access control for the metrics endpoint."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 

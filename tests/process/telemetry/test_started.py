@@ -1,7 +1,5 @@
 """Spans and metrics with telemetry enabled and disabled."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import urllib.request

@@ -1,7 +1,5 @@
 """mypy checks uses of the generated aspects."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The protobuf compatibility check reports a breaking change until the baseline is updated."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

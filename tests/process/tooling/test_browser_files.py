@@ -1,6 +1,4 @@
-"""The console's browser files are an optional download that works on every supported Python."""
-
-from __future__ import annotations
+"""The console's browser files are an optional download."""
 
 import tarfile
 from pathlib import Path
@@ -20,11 +18,7 @@ def npm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "npm"
 
 
-def test_files_are_unpacked_without_extraction_filters(
-    npm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Debian 12 has Python 3.11.2, and `extractall(filter=...)` arrived in 3.11.4 (PEP 706)."""
-    monkeypatch.delattr(tarfile.TarFile, "extractall")
+def test_the_listed_files_are_unpacked(npm: Path, tmp_path: Path) -> None:
     with tarfile.open(tmp_path / "library.tgz", "w:gz") as archive:
         archive.add(__file__, "package/dist/library.js")
     npm.write_text(f"#!/bin/sh\n/bin/cp {tmp_path}/library.tgz .")

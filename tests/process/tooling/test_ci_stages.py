@@ -1,7 +1,5 @@
 """The CI scripts never hide a failure."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """An in-process test that uses resources outside its process fails with an explanation."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import subprocess

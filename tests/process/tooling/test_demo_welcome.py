@@ -1,7 +1,5 @@
 """The demo's welcome screen suggests only commands that work on the machine."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The contents and dependencies of the Python distributions."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from importlib.util import find_spec

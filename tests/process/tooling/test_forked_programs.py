@@ -1,7 +1,5 @@
 """Forked test programs behave like ordinary subprocesses."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

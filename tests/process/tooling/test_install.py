@@ -1,7 +1,5 @@
 """`tools/install.py` installs only an etcd that controllers accept, and does not compile it."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Generated configuration files for a local federation."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The Makefile chooses a Python, recovers from an interrupted run, and leaves no test out of CI."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """In-memory gRPC behaves like real gRPC for both handlers and clients."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

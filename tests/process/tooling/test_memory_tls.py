@@ -1,7 +1,5 @@
 """In-memory TLS accepts and rejects the same peers as real gRPC."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
 from datetime import timedelta

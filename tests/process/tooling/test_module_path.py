@@ -1,7 +1,5 @@
 """Child processes do not import modules from the working directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

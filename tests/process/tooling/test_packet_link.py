@@ -1,7 +1,5 @@
 """The lab's packet-level link. Durations have only lower bounds, which hold on a machine of any speed."""
 
-from __future__ import annotations
-
 import socket
 import time
 

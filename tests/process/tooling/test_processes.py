@@ -1,7 +1,5 @@
 """Real processes for tests are awaited with a deadline and never left behind."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

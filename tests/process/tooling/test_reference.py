@@ -1,7 +1,5 @@
 """The generated reference is complete, and links in the documentation resolve."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import re

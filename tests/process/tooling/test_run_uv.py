@@ -1,7 +1,5 @@
 """uv uses the package index that the user has configured, whether for pip or for uv."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

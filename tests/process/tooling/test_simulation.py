@@ -1,7 +1,5 @@
 """A simulation depends only on its seed."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

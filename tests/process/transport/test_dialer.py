@@ -1,7 +1,5 @@
 """The dialer with real sockets, TLS and a proxy."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """gRPC's custom signer, with a key in swtpm and a real listener."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

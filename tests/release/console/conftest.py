@@ -1,7 +1,5 @@
 """The console's release tests show either the process tests' federation, `stage`, or an in-process `fleet`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

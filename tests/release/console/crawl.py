@@ -1,7 +1,5 @@
 """Crawls a console and parses its pages."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Iterable, Iterator

@@ -3,8 +3,6 @@
 Where the API can list what a figure counts, the list is counted, and the API's own sums are not used.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import pkgutil
@@ -46,7 +44,7 @@ class Figures:
         name, _, query = key.partition("?")
         try:
             return float(getattr(self, name)(**dict(parse_qsl(query))))
-        except (IndexError, StopIteration):  # The counted resource is gone, so no value can match.
+        except IndexError, StopIteration:  # The counted resource is gone, so no value can match.
             return math.nan
 
     def _ask(self, method: str, **fields: Any) -> Any:

@@ -4,8 +4,6 @@ Playwright intercepts the browser's requests, and the real console answers them 
 clock stands still between requests, so a state lasts until the test advances the clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Iterator

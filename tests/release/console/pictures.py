@@ -4,8 +4,6 @@ The documentation's screenshots go to `docs/pictures`. DIRECTORY receives each k
 and phone widths.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """The attention queue and the menu in a browser."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.sync_api import Browser, expect
 

@@ -1,7 +1,5 @@
 """Connectivity states and a disconnected zone's panel in a browser."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """A release crosses an air gap in a real browser, and the site's return bundle comes back the same way."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The seven connectivity states in a browser."""
 
-from __future__ import annotations
-
 import colorsys
 import re
 from collections.abc import Callable

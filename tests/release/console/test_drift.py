@@ -1,7 +1,5 @@
 """Drift, policy staleness and the constraints on a node, in a browser."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Checks on every reachable page, crawled as a zone administrator at each level and during a partition."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Node queries, bulk actions and competing authority claims in a browser."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.sync_api import Browser, Page, expect
 

@@ -1,7 +1,5 @@
 """Forms write exactly the change shown in their preview and CLI command, once, with the user's permissions."""
 
-from __future__ import annotations
-
 import asyncio
 import html
 import re

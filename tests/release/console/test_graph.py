@@ -1,7 +1,5 @@
 """The fleet state graph in a browser."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -3,8 +3,6 @@
 Each task uses only visible text and takes at most five steps from the home page. Results are verified through the API.
 """
 
-from __future__ import annotations
-
 import csv
 import re
 import sys

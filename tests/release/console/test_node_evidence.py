@@ -1,7 +1,5 @@
 """A node's failures, observations and chain of custody in a browser."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

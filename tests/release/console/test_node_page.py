@@ -1,7 +1,5 @@
 """The node page in a browser: its summary, timeline and chain of custody."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

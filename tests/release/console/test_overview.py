@@ -1,7 +1,5 @@
 """The overview's first screen in a browser: what it says, and how few words it needs."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

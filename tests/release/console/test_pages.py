@@ -1,7 +1,5 @@
 """Console pages are accurate for every user on every controller."""
 
-from __future__ import annotations
-
 import csv
 import html
 import re

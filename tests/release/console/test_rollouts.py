@@ -1,7 +1,5 @@
 """The rollout page and the policy editor in a browser."""
 
-from __future__ import annotations
-
 import pytest
 from axe_playwright_python.base import AXE_SCRIPT
 from playwright.sync_api import Browser, Page, expect

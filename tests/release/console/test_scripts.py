@@ -1,7 +1,5 @@
 """Running a script, and reading its results as they arrive, in a browser."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The console with 1,000 zones in a browser."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -4,8 +4,6 @@ No choice of gRPC's reconnect and keepalive options passes all these tests, and 
 Linux 6.5, the kernel doubles the SYN timeout from the start, unless a test says otherwise.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

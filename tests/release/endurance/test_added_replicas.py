@@ -1,7 +1,5 @@
 """A controller scales to three replicas with embedded etcd. Its agent, relay and child follow a failover."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@ The root makes one release per quarter, and each bundle is in transit for a week
 because a user certificate expires if it is not used for a week.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.fleet.conftest import fleet, sites

@@ -2,8 +2,6 @@
 acknowledged write exactly once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

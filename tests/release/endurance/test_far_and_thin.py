@@ -7,8 +7,6 @@ Each `~~` is such a link, with TLS and the default timers. The test data is inco
 the bytes sent reveals retransmissions.
 """
 
-from __future__ import annotations
-
 import base64
 import io
 import json

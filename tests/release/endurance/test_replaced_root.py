@@ -1,7 +1,5 @@
 """`restore --replace-keys` on a root with managed etcd, and on a root whose keys are in SoftHSM."""
 
-from __future__ import annotations
-
 import shutil
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The growth benchmark's simulated zones are compatible with the current sync protocol."""
 
-from __future__ import annotations
-
 from tools.benchmarks.growth import overview, storm
 from tools.benchmarks.growth.million import costs, synced
 

@@ -1,7 +1,5 @@
 """Three minutes of broken links and cancelled requests do not leak controller memory."""
 
-from __future__ import annotations
-
 import pytest
 
 from tools.benchmarks.soak import run

@@ -1,7 +1,5 @@
 """The benchmark load generator is compatible with the current protocol."""
 
-from __future__ import annotations
-
 import shutil
 import time
 

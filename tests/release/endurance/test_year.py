@@ -1,7 +1,5 @@
 """A zone runs for a simulated year. All invariants hold, and its history and memory stay bounded."""
 
-from __future__ import annotations
-
 import pytest
 
 from federation.storage.retention import SupersededEventFinder

@@ -3,8 +3,6 @@
 The same seed and vocabulary always produce the same requests.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from typing import Any

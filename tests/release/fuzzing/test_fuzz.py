@@ -5,8 +5,6 @@ seed, the method name, the request number and the names in earlier responses. A 
 command to reproduce the run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

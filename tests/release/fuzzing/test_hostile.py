@@ -1,7 +1,5 @@
 """Runs a sample of `python -m tests.hostile` on bundles and event batches, and checks that it detects injected bugs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """All invariants hold across many simulated fleets with random faults."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.campaign import FAILURES_SHOWN, Summary, run_campaign

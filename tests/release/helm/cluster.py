@@ -1,7 +1,5 @@
 """A Kubernetes control plane with real workload controllers and a simulated kubelet."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """All tests share one cluster, in which each test has its own namespace and API group."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A component whose charts the tests assemble from objects."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import subprocess

@@ -1,7 +1,5 @@
 """The `helm` updater from installation to removal: crashes, repairs, allowed values and secrets."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import subprocess

@@ -3,8 +3,6 @@
 The docstrings state behaviour that was observed by running Helm 4.2.0 against Kubernetes 1.34.3.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.release.helm.sites import HelmSite

@@ -1,7 +1,5 @@
 """The Ansible role installs three levels on hosts with systemd and SSH, and adds replicas after a CA rotation."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -4,8 +4,6 @@ The tests share the hosts and build on each other. After one test fails, the rem
 """
 
 # ruff: noqa: T201 pytest shows what a failed test has printed
-from __future__ import annotations
-
 import json
 import re
 import shutil

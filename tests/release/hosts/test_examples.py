@@ -1,8 +1,6 @@
 """Runs the Redis, nginx and Kamailio example READMEs on hosts with the shipped systemd units."""
 
 # ruff: noqa: T201 pytest shows what a failed test has printed
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Iterator

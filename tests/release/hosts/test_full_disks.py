@@ -1,7 +1,5 @@
 """Controllers, agents and relays keep working where possible on unwritable disks, and recover when space is freed."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

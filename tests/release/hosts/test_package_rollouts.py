@@ -1,7 +1,5 @@
 """A rollout of Debian packages, with a real agent and apt."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.process.rollout_sites import TO_2

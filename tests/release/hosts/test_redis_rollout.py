@@ -3,8 +3,6 @@
 After every step, `diff`, `rollout status` and the running servers must agree.
 """
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -1,8 +1,6 @@
 """Scripts from a signed release run on a node with the real package, under systemd."""
 
 # ruff: noqa: T201 pytest shows what a failed test has printed
-from __future__ import annotations
-
 import json
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """An agent updates itself and the relay and controller on its host, and rolls back if a version fails to start."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """One Kafka broker that most tests share. Each test has its own topic prefix."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, suppress

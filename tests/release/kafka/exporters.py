@@ -1,7 +1,5 @@
 """Runs `souverix-export` against real controllers and brokers."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

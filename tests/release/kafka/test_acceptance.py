@@ -1,7 +1,5 @@
 """Two regions are exported to three brokers under writes, while an exporter, a broker and a leader are killed."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

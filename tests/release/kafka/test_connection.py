@@ -1,7 +1,5 @@
 """The exporter's Kafka connection copes with the behaviour of real brokers and client libraries."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import subprocess

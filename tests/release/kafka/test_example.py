@@ -1,7 +1,5 @@
 """The example consumer maintains its projection while its group grows and shrinks."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """`souverix-export` reports its health truthfully, recovers from outages, and stops when it is told to."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from dataclasses import replace

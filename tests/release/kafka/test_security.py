@@ -1,7 +1,5 @@
 """TLS, mTLS, SASL and ACLs work, and each mistake in them is explained."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

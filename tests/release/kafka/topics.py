@@ -1,7 +1,5 @@
 """Reads and configures topics for tests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Metrics, alerting rules and the dashboard work both by direct scraping and through an OpenTelemetry Collector."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -4,8 +4,6 @@ Containers have the chart's commands, user, mounts and file modes, and a read-on
 stands in for the image. Pods share the host's network, so their listeners get free loopback ports.
 """
 
-from __future__ import annotations
-
 import base64
 import io
 import os

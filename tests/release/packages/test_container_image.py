@@ -1,7 +1,5 @@
 """The container image runs unprivileged, both from the Compose file and from the Helm chart."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The Helm chart renders objects that a real API server accepts, and configuration that Souverix accepts."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Iterator, Mapping

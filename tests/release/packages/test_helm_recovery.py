@@ -1,7 +1,5 @@
 """The chart's pods renew their certificates, and are replaced and restored with the guides' commands."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Package installation, upgrade, rollback and removal with a real dpkg, rpm and systemd."""
 
-from __future__ import annotations
-
 import json
 import platform
 import shutil

@@ -1,7 +1,5 @@
 """pip and uv install commands from a fresh clone that work without the clone."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

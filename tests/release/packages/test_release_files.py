@@ -1,7 +1,5 @@
 """The files of `make release`, assembled from the packages that `make packages` has already built."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The systemd units allow only the required writes under /etc, as tested in an equivalent sandbox."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

@@ -2,8 +2,6 @@
 rule of command delivery.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The simulation finds each planted bug, through the invariant that the bug violates."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Advisory matching on generated records agrees with dpkg for Debian, and with osv-scanner for PyPI and Go."""
 
-from __future__ import annotations
-
 import functools
 import json
 import random

@@ -1,7 +1,5 @@
 """Runs "Deliver a container image" from the air-gap guide with a real registry, cosign, podman and agent."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Both signature formats, as produced by the real cosign."""
 
-from __future__ import annotations
-
 import base64
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`souverixctl create image` with a real controller, a real registry, cosign 2 and 3, and syft."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

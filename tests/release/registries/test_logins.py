@@ -1,7 +1,5 @@
 """Registry logins against a real registry."""
 
-from __future__ import annotations
-
 import base64
 import json
 from pathlib import Path

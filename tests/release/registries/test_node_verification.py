@@ -1,7 +1,5 @@
 """A node verifies images that the real cosign has signed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """SBOMs produced by the real syft give the same results in both formats."""
 
-from __future__ import annotations
-
 import io
 import json
 import zipfile

@@ -1,7 +1,5 @@
 """The API guide's TypeScript example works with its packages from npm."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -7,8 +7,6 @@ The next release adds one feature of each kind:
     event type  `policy_note`, which records the label "note" of a new policy, and is shown as `Policy.note`
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys
@@ -97,7 +95,7 @@ _NEXT_RELEASE = (
     Edit(_POLICY_PROTO, "message Policy {", f"string note = {NOTE_FIELD} [(google.api.field_behavior) = OUTPUT_ONLY];"),
     Edit(_EVENT_PROTO, "package souverix.internal.v1;", 'import "souverix/v1/options.proto";'),
     Edit(_EVENT_PROTO, "oneof body {", _NOTE_EVENT),
-    Edit(POLICY_API, "from __future__ import annotations\n", "from federation.events.aspects import POLICY_NOTE\n"),
+    Edit(POLICY_API, "from typing import Any\n", "from federation.events.aspects import POLICY_NOTE\n"),
     Edit(POLICY_API, "    kind = POLICY\n", _NOTE_METHODS),
 )
 

@@ -3,8 +3,6 @@
 This process has the current schema, so it sends and reads the new fields by number.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from typing import Any

@@ -1,7 +1,5 @@
 """The chaos test's cluster and workload, with processes that switch between builds."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import subprocess

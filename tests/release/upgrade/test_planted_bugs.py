@@ -1,7 +1,5 @@
 """Shows that the upgrade test's checks can fail, by upgrading the root to a release with deliberate bugs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Upgrades a federation to the next release and rolls it back, one process at a time and under continuous writes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import partial
 from pathlib import Path

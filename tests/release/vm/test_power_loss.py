@@ -3,8 +3,6 @@
 The agent uses its shipped systemd units and default timeouts. The test never logs in to the machine.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import sys

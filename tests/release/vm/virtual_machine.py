@@ -4,8 +4,6 @@ Unlike `Machine`, it has its own firmware and kernel, so its boot is measured an
 unsynced writes. The CPU is emulated, so the host does not need KVM. Building the disk requires root on an amd64 host.
 """
 
-from __future__ import annotations
-
 import mmap
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """An administrator who decides about the victim's zones, and remembers those decisions when the victim forgets them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial

@@ -17,8 +17,6 @@ revoked zone that cannot prove its lost join to a declared domain may be retired
 I33: no zone's log reveals a decision about a sibling.
 """
 
-from __future__ import annotations
-
 from controller.pki.storage_cipher import StorageCipher
 from federation.events.aspects import MEMBERSHIP_COPY, RETIREMENT
 from federation.events.causality import covers

@@ -1,7 +1,5 @@
 """A fleet whose parents authenticate their children."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from federation.state.applied import AppliedCommit

@@ -1,7 +1,5 @@
 """One fleet: a backup, membership changes under faults, a restore, reconnects in a random order, and the review."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable
 from functools import partial

@@ -4,8 +4,6 @@ Couriers deliver bundles late, twice, out of order or never. I39: connected node
 and then one bundle brings it to each site.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 

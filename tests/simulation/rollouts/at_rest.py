@@ -1,7 +1,5 @@
 """The rollout invariants that hold once all controllers are in sync. Each check raises `InvariantViolated`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from controller.features.rollouts.status import build_rollout_message

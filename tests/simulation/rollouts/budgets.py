@@ -5,8 +5,6 @@ end when the fleet is at rest, because every controller then knows which slots a
 budget of its own, which it may also keep until then.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from typing import TYPE_CHECKING

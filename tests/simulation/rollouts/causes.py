@@ -1,7 +1,5 @@
 """I43: every change of a node's content has a cause. `tests.support.causes` has the rule."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The rollout invariants that hold at every moment. Each check raises `InvariantViolated`."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Compares the counts of `rollout status` and `rollout explain` with each other and with the nodes, at rest."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

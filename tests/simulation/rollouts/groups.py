@@ -8,8 +8,6 @@ checks use neither the product's group index nor its definition of availability.
 are also true, so what the nodes really do is checked too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, NamedTuple

@@ -1,7 +1,5 @@
 """Adds nodes, users and rollout engines to a simulated fleet."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """I44: in a settled fleet, every restore hold has a reason, and is reported."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from controller.fleet.twin.drift import DriftAnalyzer

@@ -4,8 +4,6 @@ This module replaces only the work queue and the node link. Like them, it never 
 rollout and fails a check.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from functools import partial

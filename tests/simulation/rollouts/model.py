@@ -1,7 +1,5 @@
 """An independent model of policies and their merge. No controller reads it, and no crash or restore changes it."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Models a node's actual state, and how its agent updates, soaks, rolls back and reports."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from copy import deepcopy
 from dataclasses import dataclass, field

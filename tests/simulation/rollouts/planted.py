@@ -1,7 +1,5 @@
 """Deliberate bugs in the product's rollouts. `tests.simulation.planted` says what each one replaces."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import replace

@@ -6,8 +6,6 @@ anything. Some fleets have redundancy groups throughout. Some end with air-gappe
 finished releases.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from functools import partial

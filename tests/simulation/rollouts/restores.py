@@ -4,8 +4,6 @@ The controller is restored, rebuilt, or rolled back to a snapshot. Its nodes mus
 lost writes return or an administrator lifts the hold.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

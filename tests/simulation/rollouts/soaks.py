@@ -1,7 +1,5 @@
 """A history in which users make changes while a node soaks. The soaks of other histories are too short for that."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tests.simulation.rollouts.harness import Rollouts

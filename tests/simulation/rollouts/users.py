@@ -1,7 +1,5 @@
 """The actions of users. Each one drafts its write with the product's functions, and retries if it is rejected."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from copy import deepcopy

@@ -8,8 +8,6 @@ is the owner or an air-gapped site, relies on reports that can be in transit. It
 those to which nothing has happened since the fleet was last at rest.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """What a thief signs with a stolen key."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

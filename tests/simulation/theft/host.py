@@ -1,7 +1,5 @@
 """The thief's host, which runs the product's sessions and bundle export from the stolen disk."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -7,8 +7,6 @@ controller's next write to a key that the thief has attacked takes effect wherev
 placement the thief has attacked can still be moved.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable
 from functools import partial

@@ -9,8 +9,6 @@ Each of the thief's writes has a principal of its own. It is therefore also reco
 copied it, or has signed it again.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Reads the cases in `tests/advisory_cases`, and builds synthetic advisories."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

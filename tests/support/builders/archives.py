@@ -1,7 +1,5 @@
 """Builds release archives."""
 
-from __future__ import annotations
-
 import io
 import tarfile
 from collections.abc import Mapping

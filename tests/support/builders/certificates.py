@@ -1,7 +1,5 @@
 """Real CAs and certificates for a small federation, created once per test run."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Builds and reads the state of "app", the component of tests that need only one."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Builds and imports advisory archives."""
 
-from __future__ import annotations
-
 import io
 import lzma
 import tarfile

@@ -1,7 +1,5 @@
 """Builds small container images as registry blobs."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from collections.abc import Mapping, Sequence

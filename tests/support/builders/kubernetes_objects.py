@@ -1,7 +1,5 @@
 """Builds the Kubernetes objects of a small session border controller."""
 
-from __future__ import annotations
-
 from souverix.node.helm.objects import Object
 
 

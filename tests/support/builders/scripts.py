@@ -1,7 +1,5 @@
 """Writes real scripts with their declarations."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

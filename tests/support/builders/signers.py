@@ -1,7 +1,5 @@
 """Release signers and their pins."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Sequence

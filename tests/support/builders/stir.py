@@ -1,7 +1,5 @@
 """Creates STIR certificates, keys and revocation lists for the interconnect example."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Builds a sample component's releases as tar files. Consecutive releases differ in a few bytes."""
 
-from __future__ import annotations
-
 import io
 import json
 import random

@@ -5,8 +5,6 @@ status with details. `memory_tls` verifies certificates. There is no flow contro
 real gRPC.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

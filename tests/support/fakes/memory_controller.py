@@ -1,10 +1,8 @@
 """In-memory controllers for unit tests, with real state, proposals and Ed25519 keys."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import create_later_genesis
@@ -36,8 +34,6 @@ from federation.writes.stream_revocation import (
 from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2, domain_pb2, policy_pb2, signing_key_pb2
-
-T = TypeVar("T")
 
 ROOT = "global"
 START_MS = 1_700_000_000_000
@@ -115,7 +111,7 @@ class MemoryController:
         """The id of the controller."""
         return self.identity.controller
 
-    def submit(self, decide: Callable[[Proposal], T]) -> T:
+    def submit[T](self, decide: Callable[[Proposal], T]) -> T:
         """Commits what `decide` drafts. If `decide` raises, nothing is committed."""
         proposal = Proposal(self.state, self.identity, self.clock, self.signer, self.now_ms)
         value = decide(proposal)

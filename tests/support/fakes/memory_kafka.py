@@ -1,7 +1,5 @@
 """A model of Kafka's transactions and fencing for the virtual clock. tests/release/kafka tests the real thing."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence

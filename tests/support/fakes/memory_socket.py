@@ -1,7 +1,5 @@
 """The in-memory equivalent of `souverix.dial.forwarding`, on a network that can drop packets."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """An in-memory store for tests, which holds packed subjects and snapshot parts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 from federation.events.aspects import ACTUAL_STATE

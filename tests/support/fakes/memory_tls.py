@@ -4,8 +4,6 @@ OpenSSL performs a real handshake between two buffers, so it verifies chains, na
 name. OpenSSL cannot follow the virtual clock, so validity periods are checked here. Messages are not encrypted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 import tempfile

@@ -1,7 +1,5 @@
 """Webhook and syslog receivers on 127.0.0.1, which tests can take offline."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

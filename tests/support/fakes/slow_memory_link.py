@@ -1,7 +1,5 @@
 """A high-latency, low-bandwidth link for in-memory gRPC, on the virtual clock. Messages arrive whole, as in gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """An OIDC provider for tests: real keys and signatures, and a file with the public keys."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """A Kubernetes API server without nodes. It validates and stores objects, but runs no pods."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

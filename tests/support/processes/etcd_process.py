@@ -1,7 +1,5 @@
 """A real etcd for tests, on free loopback ports. Tests can kill, pause and restart it."""
 
-from __future__ import annotations
-
 import http.client
 import shutil
 import subprocess

@@ -4,8 +4,6 @@ A forked program is a process like any other: it has its own pid, environment, l
 `tests/unit/controller/test_app.py` starts programs without the fork server.
 """
 
-from __future__ import annotations
-
 import ctypes
 import multiprocessing
 import os

@@ -5,9 +5,6 @@ mounts are removed when it stops. It runs a real systemd, and uses either the ho
 `Network`. Requires root.
 """
 
-from __future__ import annotations
-
-import ctypes
 import os
 import subprocess
 import tempfile
@@ -22,8 +19,6 @@ from tools.lab.waiting import wait_until
 START_WITHIN_S = 300.0
 """Startup takes a second, plus the time to download any packages."""
 
-CLONE_NEWNET = 0x40000000
-"""From <sched.h>. Python 3.12 has `os.setns`."""
 
 SWITCH = "switch"
 
@@ -123,8 +118,7 @@ class Network:
 
     def _enter(self, address: str) -> None:
         with self.path(address).open() as network:
-            entered = ctypes.CDLL(None).setns(network.fileno(), CLONE_NEWNET)
-        assert entered == 0
+            os.setns(network, os.CLONE_NEWNET)
 
 
 class Machine:

@@ -1,8 +1,6 @@
 """A shell that runs the documentation's commands verbatim, as an operator would."""
 
 # ruff: noqa: T201 pytest shows what a failed test has printed
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A real registry, and images in it that cosign has signed. `.ci/release registries` installs the programs."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

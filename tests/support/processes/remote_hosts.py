@@ -1,7 +1,5 @@
 """SSH hosts on an isolated network, without Souverix installed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A load balancer that passes TLS through, and forwards only the connections that ask for one of its server names."""
 
-from __future__ import annotations
-
 import selectors
 import socket
 import socketserver

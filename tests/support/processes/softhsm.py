@@ -1,7 +1,5 @@
 """A SoftHSM PKCS#11 token in a directory. Tests can remove the token, and pause its module's process."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

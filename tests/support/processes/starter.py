@@ -4,8 +4,6 @@ All waits are for a condition, with a deadline. If the process ends meanwhile, t
 log.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

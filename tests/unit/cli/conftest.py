@@ -1,7 +1,5 @@
 """Scripted controller fixtures for the CLI tests."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A scripted controller that lists a few nodes."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 import pytest

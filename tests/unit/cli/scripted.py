@@ -1,7 +1,5 @@
 """Runs the CLI against a controller with scripted replies. Calls without a scripted reply fail with UNIMPLEMENTED."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

@@ -1,7 +1,5 @@
 """Artifact input files: signatures from other tools, and expected attestation measurements."""
 
-from __future__ import annotations
-
 import base64
 import json
 from pathlib import Path

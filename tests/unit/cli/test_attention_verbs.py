@@ -1,7 +1,5 @@
 """Attention queue commands: listing, watching, acknowledging and snoozing items."""
 
-from __future__ import annotations
-
 import json
 import time
 

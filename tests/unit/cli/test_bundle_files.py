@@ -1,7 +1,5 @@
 """Which rejected files fail an import, and which ones a newer bundle replaces."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import grpc

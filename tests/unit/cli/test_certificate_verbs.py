@@ -1,7 +1,5 @@
 """Requests and output of `pki revoke` and `get revocations`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Completion from the command index answers exactly as click would from the real commands."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """Command lines in messages, docs, deployments, tools and slow tests use only existing commands and options."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The output and exit codes of `--wait` and `command results`, and the options that run a script."""
 
-from __future__ import annotations
-
 import io
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """Requests and progress output of `command` and `get command -w`."""
 
-from __future__ import annotations
-
 import io
 import json
 import sys

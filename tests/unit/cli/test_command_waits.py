@@ -1,7 +1,5 @@
 """The warning for a command that expires before it can arrive."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 from souverix.cli.commands.fleet.commands import print_delivery_delays

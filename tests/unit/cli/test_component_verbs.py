@@ -1,7 +1,5 @@
 """CLI output for package queries, including incomplete results."""
 
-from __future__ import annotations
-
 from souverix.v1 import artifact_pb2
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import ScriptedController, ctl

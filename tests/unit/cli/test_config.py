@@ -1,7 +1,5 @@
 """`config` edits the contexts file, which is shared with the Python client."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`config env` exports a context to other gRPC clients."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Controller connections: addresses, failover, idempotent retries and exit codes."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 from pathlib import Path

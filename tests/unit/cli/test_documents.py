@@ -1,7 +1,5 @@
 """Parsing of user-supplied documents from files and assignments, including invalid input."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Setting and removing child domain limits and data restrictions."""
 
-from __future__ import annotations
-
 from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import domain_pb2
 from souverix.v1.child_limit_pb2 import ChildLimit

@@ -1,7 +1,5 @@
 """Secrets are encrypted with a domain key that is certified by the domain's own controller."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Drift commands: domain and node output, watches and waivers."""
 
-from __future__ import annotations
-
 import json
 import time
 

@@ -1,7 +1,5 @@
 """Requests and output of the enrollment commands."""
 
-from __future__ import annotations
-
 import stat
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

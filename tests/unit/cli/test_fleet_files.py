@@ -1,7 +1,5 @@
 """Declarative fleet files: parsing, diffing and the resulting requests."""
 
-from __future__ import annotations
-
 import io
 import json
 import sys

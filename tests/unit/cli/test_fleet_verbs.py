@@ -1,7 +1,5 @@
 """Requests and output of the node, domain, desired state and observation commands."""
 
-from __future__ import annotations
-
 import io
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Command tree conventions: a small command set, no aliases, and consistent options."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import click

@@ -1,7 +1,5 @@
 """Graph commands: queries, text and Graphviz output, and relationship changes."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Requests and output of the lifecycle, history and overview commands."""
 
-from __future__ import annotations
-
 import json
 import time
 

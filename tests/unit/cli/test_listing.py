@@ -1,7 +1,5 @@
 """Features common to all lists: output formats, label selectors, watches and name completion."""
 
-from __future__ import annotations
-
 import csv
 import json
 

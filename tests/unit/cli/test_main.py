@@ -1,7 +1,5 @@
 """Top-level CLI behaviour: help, usage errors and version output."""
 
-from __future__ import annotations
-
 import re
 import shlex
 

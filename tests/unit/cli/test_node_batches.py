@@ -1,7 +1,5 @@
 """How `apply` groups the writes of nodes into batches, and handles their failures."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Requests and output for node details and filtered node lists."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -1,7 +1,5 @@
 """Requests, output and exit codes of the conflict, audit, federation and authority commands."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

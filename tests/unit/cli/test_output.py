@@ -1,7 +1,5 @@
 """Table, JSON and YAML output, and escaping of terminal control sequences."""
 
-from __future__ import annotations
-
 import json
 import time
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Creating certificate files with the `pki` commands."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Requests and output of the policy commands."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

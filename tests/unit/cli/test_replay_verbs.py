@@ -1,7 +1,5 @@
 """Requests and output of the reconnect listing and `delete agent-key`."""
 
-from __future__ import annotations
-
 import json
 
 import grpc

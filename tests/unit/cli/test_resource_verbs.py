@@ -1,7 +1,5 @@
 """Requests sent by the commands that are generated from resource declarations."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from souverix.cli.exit_codes import ExitCode

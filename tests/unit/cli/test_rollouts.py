@@ -1,7 +1,5 @@
 """Rollout commands send the correct requests and report only known status."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

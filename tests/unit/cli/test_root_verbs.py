@@ -1,7 +1,5 @@
 """`pki root rotate`, `publish`, `chain` and `verify`, and root chains in bundles, using real key files."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Node secrets are encrypted client-side with a key that is certified by the node's certificate."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Optimized formatters for long lists produce the same output as the standard formatters."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

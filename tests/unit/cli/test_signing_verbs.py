@@ -1,7 +1,5 @@
 """`create statement` and `pki pins sign`: real keys in real files, without a controller."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tables fit the terminal without truncating values, and piped output has one line per row."""
 
-from __future__ import annotations
-
 import pkgutil
 import sys
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Parsing and formatting of human-readable times and durations."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

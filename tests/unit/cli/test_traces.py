@@ -1,7 +1,5 @@
 """Trace context of a CLI invocation."""
 
-from __future__ import annotations
-
 from collections import ChainMap
 
 import pytest

@@ -1,7 +1,5 @@
 """`federation change-key`, `revoke-controller`, `unapplied`, `accept-batch`, `discard-batch`."""
 
-from __future__ import annotations
-
 import pytest
 
 from souverix.cli.exit_codes import ExitCode

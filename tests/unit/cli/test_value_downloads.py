@@ -1,7 +1,5 @@
 """Blobs are downloaded in chunks and verified."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from pathlib import Path

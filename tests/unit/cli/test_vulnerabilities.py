@@ -1,7 +1,5 @@
 """CLI output for vulnerability queries, including incomplete results."""
 
-from __future__ import annotations
-
 import json
 import time
 

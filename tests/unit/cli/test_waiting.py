@@ -1,7 +1,5 @@
 """`wait` describes why a condition is not met yet."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

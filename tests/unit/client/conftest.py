@@ -1,6 +1,4 @@
 """The client tests reuse the scripted controllers of the CLI tests."""
 
-from __future__ import annotations
-
 from tests.unit.cli.conftest import controller as controller
 from tests.unit.cli.conftest import serve as serve

@@ -1,7 +1,5 @@
 """A site is on schedule only while its sync mode explains its absence."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The sync and async clients against scripted controllers: retries, pagination, watches and commands."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Command handles and their results, against a scripted controller."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from collections.abc import AsyncIterator

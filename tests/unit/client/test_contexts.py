@@ -1,7 +1,5 @@
 """Validation of context addresses, credentials and the contexts file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

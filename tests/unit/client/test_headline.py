@@ -1,7 +1,5 @@
 """The headline says what is known about a fleet, and warns only about sites that are not on schedule."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

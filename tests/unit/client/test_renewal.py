@@ -1,7 +1,5 @@
 """The renewer replaces a user's certificate at a real controller, over TLS."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Writes the settings file of a console."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 LOCAL = "127.0.0.1:8443"

@@ -1,7 +1,5 @@
 """Console redirects, page caching and live updates."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

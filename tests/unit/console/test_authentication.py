@@ -1,7 +1,5 @@
 """Browser authentication for the console."""
 
-from __future__ import annotations
-
 import httpx
 
 from souverix.client import AsyncClient, Context

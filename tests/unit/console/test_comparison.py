@@ -1,7 +1,5 @@
 """Side-by-side comparison of a node's desired and actual values: drifted, waived and matching fields."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from google.protobuf.json_format import ParseDict

@@ -1,7 +1,5 @@
 """How the values of a conflict are compared."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from souverix.console.pages.audit import format_value

@@ -1,7 +1,5 @@
 """The indicators of the connectivity states."""
 
-from __future__ import annotations
-
 import html
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """A link in the chain of custody is never marked stronger than its evidence."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Human-readable formatting of text, times and percentages."""
 
-from __future__ import annotations
-
 import pytest
 
 from souverix.console.display import format_percent, humanize_message

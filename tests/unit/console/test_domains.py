@@ -1,7 +1,5 @@
 """Highlighting of unusual values on the domain page."""
 
-from __future__ import annotations
-
 from souverix.console.pages.domains import describe_anomalies
 from souverix.v1 import connectivity_pb2, domain_pb2, drift_pb2
 

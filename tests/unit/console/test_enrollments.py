@@ -1,7 +1,5 @@
 """The enrollment list and the approval preview."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

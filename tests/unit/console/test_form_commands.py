@@ -1,7 +1,5 @@
 """All forms use console wording and cannot access the console's host."""
 
-from __future__ import annotations
-
 import builtins
 import io
 import os

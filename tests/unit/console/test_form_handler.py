@@ -1,7 +1,5 @@
 """A form submits only the values that it displays, even after a crafted link or browser back navigation."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The graph's URL state, relationship lanes and row limit."""
 
-from __future__ import annotations
-
 from typing import Any
 from urllib.parse import parse_qsl
 

@@ -1,7 +1,5 @@
 """Display of a domain's sync lag history."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 from markupsafe import Markup

@@ -1,7 +1,5 @@
 """List pagination and export."""
 
-from __future__ import annotations
-
 import csv
 from typing import Any
 from urllib.parse import parse_qsl

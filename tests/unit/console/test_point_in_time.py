@@ -1,7 +1,5 @@
 """Point-in-time pages are read-only and link to other pages at the same time."""
 
-from __future__ import annotations
-
 import pytest
 
 from souverix.console.point_in_time import apply_point_in_time, live_view_url

@@ -1,7 +1,5 @@
 """The policy editor reports errors at their lines, and treats its text as untrusted."""
 
-from __future__ import annotations
-
 import pytest
 
 from souverix.console.resources.policy_yaml import InvalidDocument, PolicySource, diff_texts

@@ -1,7 +1,5 @@
 """The rollout page's headings never claim more than its table shows."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

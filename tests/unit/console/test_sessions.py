@@ -1,7 +1,5 @@
 """User sessions and token selection in a shared console."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """Configuration validation for a shared console."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """The vulnerability page."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock
 
 import pytest

@@ -1,7 +1,5 @@
 """A template fails only when a page reaches the faulty line, so names are checked here for all lines."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The root's controller for tests of agents and relays: with or without TLS, restarted, or with a standby."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 from pathlib import Path

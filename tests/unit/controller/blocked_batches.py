@@ -1,7 +1,5 @@
 """A root controller whose log has an audit event that it cannot apply."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Fixtures that the tests of several features use."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any

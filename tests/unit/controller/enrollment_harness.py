@@ -1,7 +1,5 @@
 """Runs a controller with its domain's CA, mTLS and an enrollment listener, and enrolls machines."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 from dataclasses import dataclass

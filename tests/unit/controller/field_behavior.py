@@ -1,7 +1,5 @@
 """Checks a request's `google.api.field_behavior` annotations against a running controller."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from copy import deepcopy
 from typing import Any

@@ -1,7 +1,5 @@
 """Builds a fleet of similar nodes, and counts how many of them a controller visits."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator

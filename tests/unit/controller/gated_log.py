@@ -1,7 +1,5 @@
 """A real SQLite log whose appends a test can delay or make fail, as the port allows."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator
@@ -83,7 +81,7 @@ class GatedLog:
     async def hash_before(self, offset: int) -> bytes:
         return await self.log.hash_before(offset)
 
-    def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt], None]:
+    def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt]]:
         return self.log.follow(first_offset)
 
     async def campaign(self, candidate_id: str, ttl_s: float) -> LeadershipLease:

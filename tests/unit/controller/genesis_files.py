@@ -1,7 +1,5 @@
 """Creates the files of a new federation with `keygen` and `genesis`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

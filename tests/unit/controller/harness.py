@@ -4,13 +4,11 @@ Topologies are in sibling modules: `single_controllers`, `unlinked_federation`, 
 `agent_controllers`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import uuid
 from collections.abc import AsyncGenerator, Callable, Sequence
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import grpc
 
@@ -41,8 +39,6 @@ from tests.unit.controller.gated_log import LeasedLog
 from tools.lab.channels import open_channel
 from tools.lab.stubs import Stub
 from tools.lab.waiting import DEADLINE_S, until
-
-T = TypeVar("T")
 
 #: The metadata of a call by a user, without TLS.
 PRINCIPAL = (("souverix-principal", "user:tester"),)
@@ -109,7 +105,7 @@ class ScriptedLinks(Links):
     def peers(self) -> list[PeerView]:
         return self.views
 
-    async def sync_now(self, timeout_s: float) -> AsyncGenerator[PeerView, None]:
+    async def sync_now(self, timeout_s: float) -> AsyncGenerator[PeerView]:
         for view in self.views:
             yield view
 
@@ -256,7 +252,7 @@ class Controller:
 
     # Writes to its journal.
 
-    async def submit(self, decide: Callable[[Proposal], T]) -> T:
+    async def submit[T](self, decide: Callable[[Proposal], T]) -> T:
         """Commits what `decide` drafts."""
         return (await self.replica.journal().submit(decide)).value
 

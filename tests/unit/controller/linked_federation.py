@@ -1,7 +1,5 @@
 """A tree of controllers with all features and real sync sessions, in one process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

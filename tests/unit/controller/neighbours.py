@@ -8,8 +8,6 @@ Everything that belongs to zone B contains `MARK`. Callers state their names, so
 zone: only their roles do.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

@@ -1,7 +1,5 @@
 """A federation that an operator reaches with the command line."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from controller.replica.replica import Replica

@@ -1,7 +1,5 @@
 """Writes and edits the files of a root controller."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """One controller without sessions: the root's, or that of a zone whose parent exists only in memory."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests controller startup errors and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that features install independently and encapsulate their state."""
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 import re

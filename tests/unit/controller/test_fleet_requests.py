@@ -1,7 +1,5 @@
 """Tests that requests about a fleet of evicted nodes are correct, and do not visit each node."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path

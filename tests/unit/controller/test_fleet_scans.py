@@ -1,7 +1,5 @@
 """Tests that a root does not visit each of its nodes at a restart, failover, reconnect or policy edit."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path

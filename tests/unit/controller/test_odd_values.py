@@ -1,7 +1,5 @@
 """Tests that no value in the event log can break a list or a page, whichever controller wrote it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """Tests that the commands suggested in attention items and errors work as printed, with the operator's own role."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Controllers without sessions. Tests pass batches between them, and forwarded writes are delivered directly."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Configuration files for tests."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from controller.config.file import load_config

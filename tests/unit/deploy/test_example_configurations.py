@@ -1,7 +1,5 @@
 """The example configurations load and are consistent with each other."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """When `ContactDialer` probes, and when it replaces a connection, on a simulated link and the virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

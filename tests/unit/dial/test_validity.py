@@ -1,7 +1,5 @@
 """Certificate validity times are parsed without an X.509 library."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Every audit entry is either exported once or covered by a reported gap."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Records of messages that have fields from a newer release."""
 
-from __future__ import annotations
-
 from souverix.export.events import EventEncoder
 from souverix.export.metrics import ExportMetrics
 from souverix.export.port import Record, Topic

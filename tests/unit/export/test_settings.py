@@ -1,7 +1,5 @@
 """An invalid configuration stops the exporter with an error that names the setting or file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

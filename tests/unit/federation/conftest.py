@@ -1,7 +1,5 @@
 """Fixtures for the core's tests: a root controller and its child region."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.fakes.memory_controller import ROOT, MemoryController, root_controller

@@ -1,7 +1,5 @@
 """A site move between in-memory controllers, which a test advances step by step."""
 
-from __future__ import annotations
-
 from federation.events.aspects import ACTUAL_STATE, PLACEMENT
 from federation.state.moves import get_known_moves
 from federation.writes import moves

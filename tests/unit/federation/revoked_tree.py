@@ -1,7 +1,5 @@
 """A root, a region and a zone, with revoked streams and decisions about their events."""
 
-from __future__ import annotations
-
 from federation.events import aspects
 from federation.events.aspects import BATCH_DECISION
 from federation.events.chain import chain_start, extend_chain, sign_chain

@@ -1,7 +1,5 @@
 """Two connected sessions: frames are bytes in queues, effects happen at once, and the test sets the time."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Generator, Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Two sessions on a simulated slow link with per-direction bandwidth and delay, and disconnects. Time is virtual."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 

@@ -1,7 +1,5 @@
 """Tests tracking of durable stream positions. See `test_session_acknowledgement` for complete sessions."""
 
-from __future__ import annotations
-
 import pytest
 
 from federation.events.codec import stream_to_message

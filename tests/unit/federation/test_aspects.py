@@ -1,7 +1,5 @@
 """Tests that each event type is declared once, by the `aspect` option in event.proto."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import tomllib

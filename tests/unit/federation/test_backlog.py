@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from federation.events.clock import MAX_AHEAD_MS, ms_to_hlc
 from federation.rules.stream_index import StreamIndex
 from federation.sync.lag import RateMeter, sync_debt

@@ -1,7 +1,5 @@
 """Tests when the events of a backlog are held, and when their hold ends."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that decisions on unapplied batches have the same effect on every controller, whenever they arrive."""
 
-from __future__ import annotations
-
 import pytest
 
 from federation.events.aspects import DESIRED_STATE

@@ -1,7 +1,5 @@
 """Tests that a controller recovers events without their key grant, if a revocation or a decision covers them."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 import pytest

@@ -1,7 +1,5 @@
 """Forged events that a collapsed batch connects to a revocation's chain hash are replaced by the parent's version."""
 
-from __future__ import annotations
-
 import pytest
 
 from federation.events.aspects import NODE_SPEC

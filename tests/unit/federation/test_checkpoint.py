@@ -1,7 +1,5 @@
 """Tests that a checkpoint plus the log tail equals a full replay."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Tests a child's daily sync limits and their enforcement in a session."""
 
-from __future__ import annotations
-
 import pytest
 
 from federation.events.aspects import DOMAIN_SPEC

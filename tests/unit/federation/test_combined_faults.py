@@ -1,7 +1,5 @@
 """Restores that coincide with revocations, transfers or wrong clocks."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.fleet import recovery

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from federation.events.aspects import AUDIT, NODE_SPEC
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, StreamId

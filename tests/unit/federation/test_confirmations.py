@@ -1,7 +1,5 @@
 """Tests that an autonomous write is confirmed everywhere once the master-of-record has received it."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

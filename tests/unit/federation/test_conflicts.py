@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from federation.events.aspects import POLICY
 from federation.events.codec import Write
 from federation.events.identifiers import Dot, Key, Origin

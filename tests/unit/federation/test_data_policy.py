@@ -1,7 +1,5 @@
 """Tests access to a domain's restricted data, and its exclusion from sessions and bundles."""
 
-from __future__ import annotations
-
 import pytest
 
 from federation.events import aspects

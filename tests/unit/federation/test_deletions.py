@@ -1,7 +1,5 @@
 """A change that was lost to a concurrent deletion is a conflict like any other."""
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 from typing import Any

@@ -1,7 +1,5 @@
 """When a session must compare positions again."""
 
-from __future__ import annotations
-
 import pytest
 
 from federation.sync.divergence import DivergenceTracker

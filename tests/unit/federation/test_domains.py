@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from federation.events.aspects import EXISTENCE
 from federation.events.identifiers import Key
 from souverix.v1 import authority_pb2

@@ -1,7 +1,5 @@
 """A stolen key cannot claim counters or events that do not exist yet."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from itertools import permutations
 from unittest import mock

@@ -1,7 +1,5 @@
 """Tests how feature levels are declared in the schema and found in messages."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from google.protobuf import descriptor_pool, message_factory, text_format

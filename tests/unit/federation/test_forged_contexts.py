@@ -1,7 +1,5 @@
 """Whatever causal contexts claim, a key's values depend only on the set of its writes."""
 
-from __future__ import annotations
-
 from itertools import permutations
 from random import Random
 from unittest import mock

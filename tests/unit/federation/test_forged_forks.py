@@ -1,7 +1,5 @@
 """A controller makes its peer drop a forgery that the peer has stored, because it could not verify the signing key."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.pki.signing import Ed25519Signer

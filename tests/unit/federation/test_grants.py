@@ -1,7 +1,5 @@
 """A restored parent verifies the grant that a child presents."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from unittest import mock

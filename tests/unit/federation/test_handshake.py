@@ -1,7 +1,5 @@
 """Tests both forms of the handshake: a child with few streams compares in its hello, and any other child afterwards."""
 
-from __future__ import annotations
-
 import pytest
 
 from federation.sync.comparison import MAX_HELLO_POSITIONS

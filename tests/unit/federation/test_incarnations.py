@@ -1,7 +1,5 @@
 """Key generations and restore numbers increase, and are never chosen twice."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.fleet.log_rollback import get_latest_record, has_unrecorded_restore, rollback_record_key

@@ -1,7 +1,5 @@
 """Tests planned key changes: which events each key may sign, and how peers verify them."""
 
-from __future__ import annotations
-
 from functools import partial
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Fork repair must neither reveal the local lane to a peer, nor let a peer truncate it."""
 
-from __future__ import annotations
-
 import pytest
 
 from federation.errors import PeerError

@@ -1,7 +1,5 @@
 """Tests detection of rolled-back logs and repair of forked event streams."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.pki.signing import Ed25519Signer

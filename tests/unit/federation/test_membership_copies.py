@@ -1,7 +1,5 @@
 """Tests copying and reinstating membership decisions, including with a hostile child."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.pki.signing import Ed25519Signer

@@ -2,8 +2,6 @@
 order.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from federation.events.aspects import ACTUAL_STATE, KEY_GRANT

@@ -1,7 +1,5 @@
 """Tests ID collisions on sync links, in bundles and across node moves."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

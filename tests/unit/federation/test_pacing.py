@@ -1,7 +1,5 @@
 """Tests that reports are batched into frames without delaying other events."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests acknowledgements that are deferred until blobs arrive."""
 
-from __future__ import annotations
-
 import pytest
 
 from federation.events.identifiers import Lane, Origin, StreamId

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from controller.fleet.assignment.membership import repeat_lost_arrival

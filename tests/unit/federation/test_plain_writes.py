@@ -1,7 +1,5 @@
 """Tests that the fast path for merging batches gives the same state as merging events individually."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple

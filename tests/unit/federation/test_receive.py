@@ -1,7 +1,5 @@
 """Tests whether a batch received from a peer is accepted, skipped or quarantined."""
 
-from __future__ import annotations
-
 import pytest
 
 from federation.errors import InvalidWrite

@@ -1,7 +1,5 @@
 """What a stolen region has given to its zone does not outlast the region's replacement."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests which events a stream revocation invalidates, regardless of arrival order."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 from unittest.mock import patch

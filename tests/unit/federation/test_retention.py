@@ -1,7 +1,5 @@
 """Tests that pruning removes old events and preserves all events that are still needed."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from functools import partial
 

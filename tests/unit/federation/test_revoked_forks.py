@@ -1,7 +1,5 @@
 """A revocation decides which version of a forked stream is valid."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests validation of root key rotation chains, and of the genesis that they endorse."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from itertools import pairwise
@@ -165,7 +163,7 @@ def test_bit_flip_never_yields_a_different_valid_rotation() -> None:
         try:
             chain = signing_key_pb2.RootChain.FromString(bytes(bits)).rotations
             check_chain(VERIFIER, chain)
-        except (DecodeError, InvalidRootChain):
+        except DecodeError, InvalidRootChain:
             continue
         statements = [statement(link) for link in chain]
         assert statements == expected[: len(statements)]

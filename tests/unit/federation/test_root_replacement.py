@@ -1,7 +1,5 @@
 """Tests how the root key replaces the root controller's signing key, and voids the events of the former key."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """A scratch state applies commits as the real state would, and leaves the real state as it was."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 

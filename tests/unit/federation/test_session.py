@@ -1,7 +1,5 @@
 """Tests a sync session from the handshake until both sides are in sync, and which events it carries."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

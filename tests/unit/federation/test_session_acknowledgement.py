@@ -1,7 +1,5 @@
 """Tests flow control and durability acknowledgements in a sync session."""
 
-from __future__ import annotations
-
 from federation.events.aspects import INVENTORY
 from federation.events.identifiers import Lane, StreamId
 from federation.sync.credit import MAX_CREDIT_BYTES

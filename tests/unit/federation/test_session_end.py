@@ -1,7 +1,5 @@
 """Tests rejected peers, unexpected frames and session shutdown."""
 
-from __future__ import annotations
-
 import pytest
 
 from federation.events.identifiers import Lane, StreamId

@@ -1,7 +1,5 @@
 """Tests the in-sync state, heartbeats and dead peer detection."""
 
-from __future__ import annotations
-
 import pytest
 
 from federation.events.clock import ms_to_hlc

@@ -1,7 +1,5 @@
 """Tests that sessions make progress on any working link, and still detect a dead link."""
 
-from __future__ import annotations
-
 import base64
 import random
 from functools import partial

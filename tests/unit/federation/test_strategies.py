@@ -1,7 +1,5 @@
 """The conflict strategy last-write-wins, and changes of a domain's strategy."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

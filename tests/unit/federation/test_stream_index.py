@@ -1,7 +1,5 @@
 """The paged stream index answers like a plain list of batches, wherever its pages are."""
 
-from __future__ import annotations
-
 from array import array
 from itertools import takewhile
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Tests that packets deliver the same frames as a plain stream, with bounded memory use."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

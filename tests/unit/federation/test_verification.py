@@ -1,7 +1,5 @@
 """Tests state digests, the verdicts that peers reach with them, and the listing of differences."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 import pytest

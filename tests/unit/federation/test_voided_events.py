@@ -1,7 +1,5 @@
 """Tests the reports of voided events, and the rules for deferred revocations."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.pki.signing import Ed25519Signer

@@ -1,7 +1,5 @@
 """Compares the indexes that keep a link's cost independent of its siblings with a scan of the whole log."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Simulated nodes get certificates that do not expire while they stay connected."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 

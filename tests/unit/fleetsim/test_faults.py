@@ -1,7 +1,5 @@
 """Scenario faults are reproducible, labeled, and assigned in the configured proportions."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Simulated hosts are reproducible and resemble machines built from one image."""
 
-from __future__ import annotations
-
 from souverix.fleetsim.host import SyntheticHost
 from souverix.node.host.inventory import change_digest
 

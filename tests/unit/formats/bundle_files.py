@@ -1,7 +1,5 @@
 """Bundles for the tests of the file format: real batches of a controller in memory, with real keys."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterator
 from pathlib import Path

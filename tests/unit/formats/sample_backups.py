@@ -1,7 +1,5 @@
 """Small backup files, in plaintext and encrypted."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 from contextlib import closing

@@ -1,7 +1,5 @@
 """An audit export can be verified with only the root public key, and any tampering is detected."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 from collections.abc import Callable, Iterable, Sequence

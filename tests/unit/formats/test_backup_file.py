@@ -1,7 +1,5 @@
 """Backup files round-trip, require the correct key, and detect corruption."""
 
-from __future__ import annotations
-
 import io
 import tarfile
 import threading

@@ -1,7 +1,5 @@
 """The digest chain from an OCI image to its layers."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """The bundle reader rejects each kind of invalid file with a specific reason."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 from collections.abc import Callable

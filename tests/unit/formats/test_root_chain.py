@@ -1,7 +1,5 @@
 """Root key rotation files: only the correct keys can extend a chain, and invalid chains are rejected."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """A short in-process run of the hostile input benchmark, and checks that it detects injected bugs."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime

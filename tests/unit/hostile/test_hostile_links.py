@@ -1,7 +1,5 @@
 """None of ten thousand mutated node and relay frames is accepted with altered content."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from tests.hostile.links import evaluate, is_equivalent, mutations

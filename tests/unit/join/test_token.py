@@ -1,7 +1,5 @@
 """Join token encoding, and the request and response files for an air-gapped join."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 

@@ -1,7 +1,5 @@
 """Agents, hosts and clocks for tests of the node agent."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager, closing

@@ -1,7 +1,5 @@
 """A node's applier, with scripted components."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

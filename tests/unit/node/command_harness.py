@@ -1,7 +1,5 @@
 """Delivers commands to an agent's command handler and collects the results."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Writes the files of a simulated host."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 

@@ -1,7 +1,5 @@
 """Starts and stops Souverix programs as real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

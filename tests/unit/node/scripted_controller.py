@@ -1,7 +1,5 @@
 """The controller's side of the node link, on a real socket, controlled by the test."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import zlib

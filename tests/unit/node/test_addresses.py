@@ -1,7 +1,5 @@
 """A node discovers, persists and removes controller replica addresses."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

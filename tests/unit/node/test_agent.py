@@ -1,7 +1,5 @@
 """The agent against a real gRPC server: connections, outages, fencing, and commands across restarts."""
 
-from __future__ import annotations
-
 import json
 import time
 from functools import partial

@@ -1,7 +1,5 @@
 """Applying a node's desired state while release content is downloading."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import replace

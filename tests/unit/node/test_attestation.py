@@ -1,7 +1,5 @@
 """Node measurements of registers and files, signing with a file-based key, and verification by the controller."""
 
-from __future__ import annotations
-
 import hashlib
 import stat
 from pathlib import Path

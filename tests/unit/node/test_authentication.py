@@ -1,7 +1,5 @@
 """A node accepts only frames that its controller authenticated for this stream, and only in order."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Agent certificates: identity checks, expected server names, and switching to a renewed certificate."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests when the agent starts a command, and what it reports about one that it does not start or finish."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

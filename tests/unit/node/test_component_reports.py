@@ -1,7 +1,5 @@
 """Component reports derived from the updater service's records."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

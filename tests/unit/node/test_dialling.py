@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from souverix.node.link.dialling import (
     INITIAL_BACKOFF_S,
     MAX_BACKOFF_S,

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from pathlib import Path
 
 from souverix.node.host.secure_erase import erase

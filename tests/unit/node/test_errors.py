@@ -1,7 +1,5 @@
 """Error output and exit codes of node processes."""
 
-from __future__ import annotations
-
 import pytest
 
 from souverix.node.errors import DiskUnwritable, SettingsInvalid, run_or_exit

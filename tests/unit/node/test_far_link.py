@@ -1,7 +1,5 @@
 """Node link timeouts adapt to the network path, within limits."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

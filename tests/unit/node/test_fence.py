@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from souverix.agent.v1.nodelink_pb2 import Fence

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from souverix.fleetsim.host import SyntheticHost
 from souverix.node.host.inventory import change_digest, collect_inventory, evaluate_health
 from souverix.v1 import node_pb2, observation_pb2

@@ -1,7 +1,5 @@
 """Node enrollment: input validation before connecting, key persistence, and controller verification."""
 
-from __future__ import annotations
-
 import stat
 from pathlib import Path
 from typing import Any

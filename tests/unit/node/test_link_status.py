@@ -1,7 +1,5 @@
 """The agent's link status over time."""
 
-from __future__ import annotations
-
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.effects import LinkClosed
 from souverix.node.link.link import Link

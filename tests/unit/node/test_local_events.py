@@ -1,7 +1,5 @@
 """Local events in the backlog are ordered, rate-limited per program, and do not displace other reports."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Secrets that a node retains for rollback and for masking output."""
 
-from __future__ import annotations
-
 import base64
 import json
 from pathlib import Path

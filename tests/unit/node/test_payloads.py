@@ -1,7 +1,5 @@
 """The agent downloads payloads from any replica that has them."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Storage of pin rotations, and pin diagnostics in `check` and `doctor`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

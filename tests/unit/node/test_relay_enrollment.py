@@ -1,7 +1,5 @@
 """A relay's scheduling of forwarded enrollment connections."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 
 from souverix.node.relay.enrollment import MAX_PROXIED, MAX_PROXIED_PER_HOST, ProxySlots

@@ -1,7 +1,5 @@
 """Agent streams at a relay, including reuse of stream indices."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The relay wire protocol: node indices, batching and response routing."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The relay's report buffer: deduplication, ordering, size limits and persistence."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

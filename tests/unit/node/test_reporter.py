@@ -1,7 +1,5 @@
 """Rules for when the agent sends a report."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from pathlib import Path

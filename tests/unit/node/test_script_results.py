@@ -1,7 +1,5 @@
 """A script's result is masked first, and then cut to its limit."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

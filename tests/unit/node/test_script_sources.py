@@ -1,7 +1,5 @@
 """Declarations, parameters, and the places from which a node runs scripts."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

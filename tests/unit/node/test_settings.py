@@ -1,7 +1,5 @@
 """The agent's settings, from a file and from the command line."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Validating the specs that a controller sends."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A node prefetches one upcoming version, and only while no active update needs the link."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

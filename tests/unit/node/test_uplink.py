@@ -1,7 +1,5 @@
 """Packet loss is measured from the kernel's connection counters."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Cancelling disk I/O leaks no file."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """The payload store is used by several threads at once."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Transfers stop at the link's limits, and usage is persisted across restarts."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from contextlib import suppress

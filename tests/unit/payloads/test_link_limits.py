@@ -1,7 +1,5 @@
 """Download delays caused by link windows, daily quotas and rate limits."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

@@ -1,7 +1,5 @@
 """Payload downloads are deduplicated, resumed after interruptions, and verified."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Path validation, through the release signer's verifier and in comparison with the verifier of `cryptography`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta

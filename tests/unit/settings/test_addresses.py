@@ -1,7 +1,5 @@
 """Address parsing and loopback detection."""
 
-from __future__ import annotations
-
 import pytest
 
 from souverix.settings.addresses import is_loopback, parse_host

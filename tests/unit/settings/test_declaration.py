@@ -1,7 +1,5 @@
 """Settings are parsed according to their declarations. Errors include the location and the expected value."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated

@@ -1,7 +1,5 @@
 """The open file limit."""
 
-from __future__ import annotations
-
 import resource
 
 import pytest

@@ -1,7 +1,5 @@
 """Declaration, parsing and help output of command-line options."""
 
-from __future__ import annotations
-
 import click
 from click.testing import CliRunner
 

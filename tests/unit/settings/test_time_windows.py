@@ -1,7 +1,5 @@
 """Evaluation and validation of weekly time windows."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

@@ -1,7 +1,5 @@
 """W3C trace contexts."""
 
-from __future__ import annotations
-
 import pytest
 
 from souverix.telemetry.context import extract_trace_context, new_trace, parse

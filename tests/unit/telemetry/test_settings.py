@@ -1,7 +1,5 @@
 """Telemetry configuration and validation."""
 
-from __future__ import annotations
-
 import pytest
 
 from souverix.settings.declaration import from_table

@@ -1,7 +1,5 @@
 """Values for rendering templates in tests."""
 
-from __future__ import annotations
-
 VALUES = {
     "port": 6379.0,
     "ratio": 0.5,

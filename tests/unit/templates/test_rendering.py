@@ -1,7 +1,5 @@
 """Template rendering is deterministic, and error messages do not reveal values."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A value counts as unread, and so reloads its component, unless a template can read it."""
 
-from __future__ import annotations
-
 import pytest
 
 from souverix.templates.language import render_templates

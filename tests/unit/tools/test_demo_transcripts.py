@@ -1,7 +1,5 @@
 """The README check ignores IDs and times, and detects every other difference."""
 
-from __future__ import annotations
-
 import pytest
 
 from tools.demo.transcripts import Step, sessions_in

@@ -1,7 +1,5 @@
 """Encodes certificates byte by byte, to reproduce the irregular encodings that TPM manufacturers use."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Sequence
 from typing import Any

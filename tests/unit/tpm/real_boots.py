@@ -1,7 +1,5 @@
 """Reads the recorded boots that tests/boot_logs/README.md describes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from souverix.trust.agent_proofs import QUOTED_PCRS

@@ -1,7 +1,5 @@
 """Boot log verification, including logs forged by a compromised host."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import struct

@@ -4,8 +4,6 @@ The certificates are generated, in the shapes of real ones. Unless a test names 
 github.com/loicsikidi/tpm-ca-certificates at commit 366e970. OpenSSL 3.0 accepts them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
 

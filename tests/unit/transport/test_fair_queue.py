@@ -1,7 +1,5 @@
 """Round-robin scheduling of streams."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Flow-controlled frames arrive intact across disconnects."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Fragmented messages are reassembled, resume after a disconnect, and use bounded memory."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Network path estimation on a simulated link with a queue, a rate and a delay."""
 
-from __future__ import annotations
-
 from collections import deque
 from itertools import product
 

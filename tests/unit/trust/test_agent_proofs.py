@@ -1,7 +1,5 @@
 """The signed messages match the formats in docs/design/node-protocol.md."""
 
-from __future__ import annotations
-
 import hashlib
 
 from souverix.agent.v1 import nodelink_pb2

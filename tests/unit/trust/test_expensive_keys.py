@@ -4,8 +4,6 @@ Loading an untrusted key with cryptography 50.0.2 can take seconds. These tests 
 loaded, so an attempt to load it would give a different error.
 """
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """The renewal lineage recorded in a certificate: contents, size limit and parsing."""
 
-from __future__ import annotations
-
 import base64
 from datetime import UTC, datetime, timedelta
 

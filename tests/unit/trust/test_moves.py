@@ -1,7 +1,5 @@
 """A machine follows only move notices signed by its own domain's CA."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 import pytest

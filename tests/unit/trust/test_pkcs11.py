@@ -1,7 +1,5 @@
 """PKCS#11 URIs and restrictions on token-backed keys."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Principal names are unique, are not normalized, and are safe to display and quote."""
 
-from __future__ import annotations
-
 import shlex
 import string
 

@@ -1,7 +1,5 @@
 """A renewal proof is bound to one key, nonce and request."""
 
-from __future__ import annotations
-
 from souverix.trust.ca import new_csr
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key

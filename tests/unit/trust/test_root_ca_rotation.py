@@ -1,7 +1,5 @@
 """A certificate holder accepts a new root only if a trusted root signed it. Its files stay usable throughout."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Secret values can be decrypted only with the node's key and at their original field path."""
 
-from __future__ import annotations
-
 import pytest
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 

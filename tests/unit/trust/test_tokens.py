@@ -1,7 +1,5 @@
 """OIDC token validation and identity mapping, for every supported algorithm and failure mode."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

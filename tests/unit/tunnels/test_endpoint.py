@@ -1,7 +1,5 @@
 """Flow control between tunnel endpoints."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

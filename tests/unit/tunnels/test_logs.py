@@ -1,7 +1,5 @@
 """Log sources that a node exposes through tunnels."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

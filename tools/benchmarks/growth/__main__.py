@@ -1,7 +1,5 @@
 """The command line of the growth benchmark. Each parameter of a part's `measure` function is an option."""
 
-from __future__ import annotations
-
 import argparse
 import inspect
 import sys

@@ -3,8 +3,6 @@
 All three controllers are real. Their idle usage is subtracted, and reported separately.
 """
 
-from __future__ import annotations
-
 import time
 
 from souverix.v1 import command_pb2

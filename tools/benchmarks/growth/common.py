@@ -1,7 +1,5 @@
 """Definitions that the parts of the growth benchmark share."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

@@ -5,8 +5,6 @@ measurement, so that deferred writes enter the window as well as leave it. `rest
 root leads again and lists all nodes. It includes the old lease's expiry, which `restart_read_s` does not wait for.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ One controller is the master-of-record of all domains. Each rollout belongs to a
 and changes the configuration of one of ten real agents. The other nodes are registered but never connect.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 

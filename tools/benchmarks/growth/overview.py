@@ -8,8 +8,6 @@ rollout is waiting for the zones, and nodes keep failing and recovering, which i
 console during a load, including their background work. The ratios compare the most zones with the fewest.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterator, Sequence

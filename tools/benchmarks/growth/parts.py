@@ -1,7 +1,5 @@
 """Runs the parts of the growth benchmark, and combines their figures in one report."""
 
-from __future__ import annotations
-
 import time
 import traceback
 from collections.abc import Callable, Iterable

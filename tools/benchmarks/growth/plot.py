@@ -6,8 +6,6 @@
 Usage: `python tools/run_uv.py run --script tools/benchmarks/growth/plot.py IMAGE REPORT...`
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

@@ -3,8 +3,6 @@
 After SIGUSR2, retention runs as it does when the disk is nearly full. A second signal restores normal retention.
 """
 
-from __future__ import annotations
-
 import signal
 from itertools import cycle
 

@@ -1,7 +1,5 @@
 """A real root and region with simulated zones, which run on an event loop in a background thread."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -4,8 +4,6 @@ A `SimulatedRegion` also simulates its zones: it signs their events with their o
 parent cannot tell the difference, and a thousand zones need only one state machine and one connection.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator
 from functools import partial

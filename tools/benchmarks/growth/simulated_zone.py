@@ -4,8 +4,6 @@ Each zone has its own keys, mTLS connection and in-memory log. This module mirro
 `controller/sync/dialer.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

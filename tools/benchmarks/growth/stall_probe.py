@@ -5,8 +5,6 @@ event loop and the probe spent waiting for a CPU, and so is meaningful on a busy
 process, so that the load generator cannot delay it.
 """
 
-from __future__ import annotations
-
 import socket
 import sys
 import time

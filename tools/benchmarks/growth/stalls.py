@@ -8,8 +8,6 @@ pressure. The generated agents cannot renew their certificates, so the CA rotati
 back, and withdraws the new CA.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Callable, Iterator, Sequence

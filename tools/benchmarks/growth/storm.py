@@ -4,8 +4,6 @@ Each zone has one node, and returns with one buffered report. The part fails unl
 the policy reaches every zone. `storm_lost_leases` counts from the moment that the zones disconnect.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

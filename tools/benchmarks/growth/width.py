@@ -4,8 +4,6 @@
 narrowest region's. `lost_zone_s` is the time from a zone's last frame until the widest region closes its session.
 """
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Sequence

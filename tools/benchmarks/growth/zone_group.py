@@ -1,7 +1,5 @@
 """Runs the simulated zones of one parent on an event loop in a background thread."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading
@@ -10,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import cache
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import uvloop
 
@@ -19,16 +17,13 @@ from tools.benchmarks.deployment import Deployment
 from tools.benchmarks.growth.common import TIMEOUT_S
 from tools.benchmarks.growth.simulated_zone import SimulatedZone
 
-T = TypeVar("T")
-Z = TypeVar("Z", bound=SimulatedZone)
-
 #: The number of zones that register, or connect for the first time, concurrently.
 SETUP_BATCH = 50
 
 POLLED_ZONES_PER_S = 2_000
 
 
-class ZoneGroup(Generic[Z]):
+class ZoneGroup[Z: SimulatedZone]:
     """Controls the connections of sibling zones that run on `loop`. All methods block."""
 
     def __init__(self, deployment: Deployment, zones: Sequence[Z], loop: asyncio.AbstractEventLoop) -> None:
@@ -77,7 +72,7 @@ class ZoneGroup(Generic[Z]):
             # Polling a thousand zones would otherwise take much of the time that they need to make progress.
             time.sleep(max(0.1, len(zones) / POLLED_ZONES_PER_S))
 
-    def _call(self, function: Callable[..., T], *arguments: Any) -> T:
+    def _call[T](self, function: Callable[..., T], *arguments: Any) -> T:
         async def call() -> T:
             return function(*arguments)
 

@@ -7,8 +7,6 @@ The zone is measured as in `tools.benchmarks.operations`, and Salt has as many m
 runs only during its own measurement. No CPU figure includes etcd, an agent, a minion or a client.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A kube-apiserver with mTLS and RBAC. Its etcd has the same version and options as a controller's."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import secrets

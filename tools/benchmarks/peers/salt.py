@@ -1,7 +1,5 @@
 """A Salt master and its minions on loopback, with default settings. They need no root access."""
 
-from __future__ import annotations
-
 import getpass
 import json
 import os

@@ -5,8 +5,6 @@ seconds as a JSON list. The `salt` command would add its own startup to every pi
 polls, so this client reads the results from the master's event bus.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -1,7 +1,5 @@
 """Runs and controls the load generator. Nodes are numbered from 0, and commands apply to ranges of nodes."""
 
-from __future__ import annotations
-
 import json
 import math
 import subprocess

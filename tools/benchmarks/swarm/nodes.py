@@ -4,8 +4,6 @@ A node runs one component, which it has updated once, as its desired state says.
 node has its own keys, ids, serial numbers and times. `node.go` adds the measurements, which change with each report.
 """
 
-from __future__ import annotations
-
 import base64
 import random
 import secrets

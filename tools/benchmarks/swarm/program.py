@@ -1,7 +1,5 @@
 """Builds the load generator. Its messages are generated from `proto/`, so it speaks this build's protocol."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """An agent that replays its first script after a restart. The bug shows only if the agent is really killed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

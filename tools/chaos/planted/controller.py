@@ -1,7 +1,5 @@
 """A controller that acknowledges every tenth policy without storing it."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 from controller.main import main

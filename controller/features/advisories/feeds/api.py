@@ -1,7 +1,5 @@
 """AdvisoryFeedService: imports advisories, and lists the feeds."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Awaitable, Callable

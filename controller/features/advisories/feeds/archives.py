@@ -1,7 +1,5 @@
 """Reads an advisory import file, which is a zip or tar.xz archive of OSV records, or a single record."""
 
-from __future__ import annotations
-
 import io
 import lzma
 import tarfile

@@ -1,7 +1,5 @@
 """Builds the audit record for an advisory import from a file or URL."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

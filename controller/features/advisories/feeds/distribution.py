@@ -4,8 +4,6 @@ Peers announce a digest, which is a hash of their feed states. When a digest cha
 the advisories that it is missing. See docs/design/sync-protocol.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Finds the ecosystems that appear in SBOMs. To save bandwidth, only their feeds are transferred."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Fetches feed updates from a single peer: the parent or another replica."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Imports a file into the feed store, and determines the ecosystems for which it is a complete archive."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Installs the feeds on a replica."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from controller.features.advisories.feeds.api import FeedMethods

@@ -1,14 +1,11 @@
 """Manages a running replica's feeds. All changes are serialized, and run in a worker thread."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sqlite3
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
-from typing import TypeVar
 
 from controller.features.advisories.feeds.archives import MAX_FILE_BYTES, InvalidFeedFile
 from controller.features.advisories.feeds.importing import import_into
@@ -22,7 +19,6 @@ from souverix.v1.advisory_feed_pb2 import Feed, ImportAdvisoriesResponse
 
 _log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 #: Receives the IDs of changed advisories. The set is empty if only feed metadata, such as its age, changed.
 Listener = Callable[[frozenset[str]], None]
@@ -136,7 +132,7 @@ class LiveFeeds:
         )
         self.set_problem(f"feed {ecosystem}", "" if has_base else problem, is_postponed=True)
 
-    async def _apply_change(self, work: Callable[[], tuple[T, frozenset[str]]]) -> T:
+    async def _apply_change[T](self, work: Callable[[], tuple[T, frozenset[str]]]) -> T:
         """Runs a store update in a worker thread, then notifies listeners of the changed advisory IDs."""
 
         async def run() -> T:

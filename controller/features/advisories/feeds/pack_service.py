@@ -1,7 +1,5 @@
 """FeedSyncService: builds packs for children and other replicas, and caches them in the payload store."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import tempfile

@@ -3,8 +3,6 @@
 See docs/design/sync-protocol.md for the format.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from itertools import chain
 from typing import IO, Final, NamedTuple

@@ -4,8 +4,6 @@ Archives keep old records, so a mention of a release does not show that new vuln
 example, Debian's archive of February 2025 has notices for every release since 3.0, but tracks only Debian 11 to 13.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from controller.features.advisories.osv.records import Advisory

@@ -1,7 +1,5 @@
 """Periodically imports advisory archives from configured URLs."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging
@@ -82,7 +80,7 @@ class ScheduledSource:
         """Imports the file if it has changed. Returns an error message, or an empty string on success."""
         try:
             await asyncio.wait_for(self._import(journal), DOWNLOAD_TIMEOUT_S)
-        except (TimeoutError, httpx.TimeoutException):
+        except TimeoutError, httpx.TimeoutException:
             return "the download timed out"
         except (httpx.HTTPError, httpx.InvalidURL, ValueError) as error:
             return f"the download failed: {str(error) or type(error).__name__:.200}"

@@ -8,8 +8,6 @@ and all of origin b's imports. The child stores the advisories and advances to {
 store the same advisories but keep its vector, because it would still be missing imports 4 and 5.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterable, Mapping

@@ -4,8 +4,6 @@ An advisory has one row per feed, because feeds are distributed independently. R
 runs in a single transaction on a dedicated connection, so readers neither wait for an import nor see a partial one.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import secrets

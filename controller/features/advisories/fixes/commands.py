@@ -1,7 +1,5 @@
 """Chooses the `souverixctl` command that deploys a fixed version to affected nodes."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import re

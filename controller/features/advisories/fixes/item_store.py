@@ -6,8 +6,6 @@ nodes are saved too, because their exposure can become unknown while the replica
 A domain's items mostly share their nodes, so each domain has one record with its node IDs and a bitmap per item.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib
@@ -66,7 +64,7 @@ class ItemStore:
             for entry in await asyncio.to_thread(lambda: json.loads(self._legacy_path.read_bytes())):
                 item = _decode(entry, await _find_rows(ids, entry["nodes"]))
                 items[item.domain, item.subject] = item
-        except (FileNotFoundError, ValueError, TypeError, KeyError, IndexError):
+        except FileNotFoundError, ValueError, TypeError, KeyError, IndexError:
             pass
         return list(items.values())
 

@@ -1,7 +1,5 @@
 """Keeps vulnerability attention items up to date on every replica. Idle until a feed exists."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import time

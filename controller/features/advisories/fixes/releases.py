@@ -1,7 +1,5 @@
 """Reports which vulnerabilities an update fixes or introduces, and checks releases against severity limits."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence

@@ -7,8 +7,6 @@ three. If the affected nodes then upgrade to a release without an SBOM, the indi
 to False, until an SBOM, a suppression or a corrected advisory clears them. This design is specific to Souverix.
 """
 
-from __future__ import annotations
-
 import functools
 from collections import defaultdict
 from collections.abc import Iterable, Iterator

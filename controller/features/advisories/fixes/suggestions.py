@@ -1,7 +1,5 @@
 """Finds the release that fixes a vulnerability, and the command that rolls it out."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import math

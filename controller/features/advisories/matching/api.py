@@ -1,7 +1,5 @@
 """Implements the RPCs that list vulnerabilities and find vulnerable nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Sequence

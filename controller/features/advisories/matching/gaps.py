@@ -4,8 +4,6 @@ Invariant: "not affected" requires that the SBOM identifies the package, and tha
 ecosystem, its distribution release and its build. Otherwise, a gap makes the result unknown and states the reason.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple

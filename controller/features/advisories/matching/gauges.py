@@ -1,7 +1,5 @@
 """Exports vulnerability counts as gauges. Exports nothing without a feed, because zero would be misleading."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Hashable, Sequence

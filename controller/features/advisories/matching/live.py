@@ -4,8 +4,6 @@ A feed change triggers a matching pass. New SBOMs are matched on demand, so node
 a long pass, queries use the previous result and are marked as not current.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import time

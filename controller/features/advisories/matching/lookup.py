@@ -1,7 +1,5 @@
 """Resolves a vulnerability or advisory ID to its advisories and matches."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Sequence, Set
 from typing import NamedTuple

@@ -8,13 +8,11 @@ appears, only that version is evaluated, and only against the openssl advisories
 no SBOM are not kept in memory. This design is specific to Souverix.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence, Set
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -71,8 +69,6 @@ OTHER_ORIGINS: Final = PackageOrigin("other distributions and releases", "", Non
 _IMAGE_TYPES: Final = frozenset({"docker", "oci"})
 
 _TYPES: Final = frozenset({ALL_TYPES, *(ecosystem.type for ecosystem in ECOSYSTEMS.values())})
-
-_K = TypeVar("_K")
 
 
 class _AdvisoryResult(NamedTuple):
@@ -334,9 +330,9 @@ class Matcher:
             return None
         return rate_vulnerability((name, *sorted(ids - {name})), min(summaries)[-1], verdicts, verdicts.values())
 
-    def _extend_masks(
-        self, masks: Mapping[_K, BoolMask], components: Mapping[_K, Sequence[int]], documents: int
-    ) -> dict[_K, BoolMask]:
+    def _extend_masks[K](
+        self, masks: Mapping[K, BoolMask], components: Mapping[K, Sequence[int]], documents: int
+    ) -> dict[K, BoolMask]:
         """Extends the masks to newly indexed SBOMs. Each mask marks the SBOMs that contain any component of a group."""
         first_new_document = self._matches.documents
         empty_mask = np.zeros(first_new_document, np.bool_)

@@ -1,7 +1,5 @@
 """The result of matching: the vulnerabilities of each package version, independent of any node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Converts scan results to API messages. All functions that take a scan block."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final

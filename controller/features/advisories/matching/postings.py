@@ -1,7 +1,5 @@
 """Bulk queries on the SBOM index's posting lists, which map components to documents. All functions block."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 

@@ -4,8 +4,6 @@ Listing the vulnerabilities takes one index lookup per vulnerable component. Aff
 vulnerabilities that a caller requests. See `uses.py` for the term "SBOM use".
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence

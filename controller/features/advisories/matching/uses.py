@@ -1,7 +1,5 @@
 """Builds the table of SBOM uses. A use links a node to the SBOM of its host OS or of one installed release."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple

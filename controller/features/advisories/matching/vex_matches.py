@@ -1,7 +1,5 @@
 """Detects VEX documents that match no finding, typically because they name the product differently than the SBOM."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections import defaultdict

@@ -9,8 +9,6 @@ packages from elsewhere. SBOMs do not record repositories, so the evidence is th
     1:6.1.63-1+rpt1     is a Raspberry Pi build. It sorts after every Debian fix, which proves nothing.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 import re

@@ -4,8 +4,6 @@ Source: OSV schema 1.7, "Defined ecosystems". Ecosystem names in this package om
 "Debian:12"), which matches how OSV publishes its archives.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from typing import Final, NamedTuple

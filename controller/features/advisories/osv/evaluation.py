@@ -8,8 +8,6 @@ For example, a Debian 12 entry is fixed in 3.0.11. Version 3.0.9 is affected on 
 Debian 11, and unknown if the SBOM does not specify the Debian release.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Sequence

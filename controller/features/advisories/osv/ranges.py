@@ -1,7 +1,5 @@
 """Converts OSV range events to version intervals, following the "Evaluation" section of the OSV schema."""
 
-from __future__ import annotations
-
 import functools
 from operator import itemgetter
 from typing import Any, Final, NamedTuple

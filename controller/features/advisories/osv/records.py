@@ -4,15 +4,13 @@ Only the fields needed for matching are kept, and a record is rejected if any of
 not validated: an invalid bound later makes the result for that package unknown.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from controller.features.advisories.osv.ecosystems import PackageKey, ReleaseStream, normalized_key, parse_ecosystem
 from controller.features.advisories.osv.severity import SeverityRating, rate_severity
@@ -34,8 +32,6 @@ ADVISORY_ID_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:+-]{0,127}")
 _MODULE_STREAM_PATTERN: Final = re.compile(r"\w:(\d+(?:\.\d+)?) ")
 _RANGE_EVENT_TYPES: Final = frozenset({"introduced", "fixed", "last_affected", "limit"})
 _TYPE_NAMES: Final[dict[type, str]] = {dict: "an object", list: "a list", str: "a string"}
-
-_T = TypeVar("_T")
 
 
 class InvalidAdvisory(ValueError):
@@ -260,7 +256,7 @@ def _require_string(value: object, name: str) -> str:
     raise InvalidAdvisory(f"{name}: expected 1 to {MAX_TEXT_CHARACTERS} printable characters")
 
 
-def _get_field(parent: dict[str, Any], name: str, expected_type: type[_T]) -> _T:
+def _get_field[T](parent: dict[str, Any], name: str, expected_type: type[T]) -> T:
     """Returns a type-checked field, or the type's empty value if the field is absent or null."""
     value = parent.get(name)
     if value is None:
@@ -270,8 +266,8 @@ def _get_field(parent: dict[str, Any], name: str, expected_type: type[_T]) -> _T
     return value
 
 
-def _get_list(parent: dict[str, Any], name: str, item_type: type[_T]) -> list[_T]:
-    items: list[_T] = _get_field(parent, name, list)
+def _get_list[T](parent: dict[str, Any], name: str, item_type: type[T]) -> list[T]:
+    items: list[T] = _get_field(parent, name, list)
     for item in items:
         if not isinstance(item, item_type):
             raise InvalidAdvisory(f"{name}: expected {_TYPE_NAMES[item_type]} for each item")

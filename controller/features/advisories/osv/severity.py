@@ -4,8 +4,6 @@ A distribution's label takes precedence over CVSS, because it reflects how that 
 unrated vulnerability has unknown severity, never low.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 from collections.abc import Iterable

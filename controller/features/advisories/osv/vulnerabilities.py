@@ -4,8 +4,6 @@ Each CVE is a separate vulnerability, even if one distribution advisory fixes se
 inherits the CVEs of its aliases or upstream advisories.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from controller.features.advisories.osv.records import Advisory

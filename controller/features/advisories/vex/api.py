@@ -1,7 +1,5 @@
 """VexService: manages VEX documents and vulnerability exemptions."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sqlite3

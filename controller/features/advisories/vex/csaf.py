@@ -1,7 +1,5 @@
 """Parses product statuses from CSAF 2.0 documents (OASIS, sections 3.2.2 and 3.2.3)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Final

@@ -4,8 +4,6 @@ If the document describes a product, statements about its components apply only 
 are not resolved.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Parses signed VEX documents, and verifies them against the signers that a domain trusts for VEX."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import io

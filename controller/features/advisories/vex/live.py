@@ -1,7 +1,5 @@
 """Computes suppressions on demand from a replica's state. Verdicts are cached, but never persisted."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final, NamedTuple
 

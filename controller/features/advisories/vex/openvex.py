@@ -1,7 +1,5 @@
 """Parses OpenVEX 0.2, and OpenVEX 0.0.1, in which vulnerabilities and products are plain strings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 

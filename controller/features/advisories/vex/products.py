@@ -3,8 +3,6 @@
 Results use three-valued logic: True, False, or None for unknown.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 

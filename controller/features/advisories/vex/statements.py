@@ -1,17 +1,14 @@
 """The format-independent VEX statement, and helpers shared by the format parsers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import UTC, datetime
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from controller.features.advisories.vex.products import Product, ProductIdentity, all_of, any_of
 from controller.features.supply.sboms.component import SbomComponent
 from souverix.formatting import quote_truncated
 from souverix.trust.evidence.documents import BadDocument
 
-T = TypeVar("T")
 Json = dict[str, Any]
 
 #: Maximum length of a reason, which is repeated for every suppressed finding in a response.
@@ -67,7 +64,7 @@ def build_malformed_error(message: str) -> BadDocument:
     return BadDocument("VEX_MALFORMED", message)
 
 
-def get_field(parent: Json, name: str, kind: type[T]) -> T:
+def get_field[T](parent: Json, name: str, kind: type[T]) -> T:
     """Returns a JSON field, or an empty value if it is absent. Raises `BadDocument` if it has the wrong type."""
     value = parent.get(name)
     if value is None:
@@ -77,7 +74,7 @@ def get_field(parent: Json, name: str, kind: type[T]) -> T:
     return value
 
 
-def get_list(parent: Json, name: str, kind: type[T]) -> list[T]:
+def get_list[T](parent: Json, name: str, kind: type[T]) -> list[T]:
     """Returns a JSON list field. Raises `BadDocument` if an item has the wrong type."""
     return [get_field({name: item}, name, kind) for item in get_field(parent, name, list)]
 

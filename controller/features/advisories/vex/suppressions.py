@@ -1,7 +1,5 @@
 """Determines whether a finding is suppressed in a domain, why, and until when."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 

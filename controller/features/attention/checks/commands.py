@@ -1,7 +1,5 @@
 """Detects commands that did not succeed on one or more nodes."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Detects open conflicts, disagreements about the master-of-record, and stuck authority transfers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Detects nodes that are offline, stuck reconnecting, or on a flapping link."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

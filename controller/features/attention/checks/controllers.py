@@ -1,7 +1,5 @@
 """Detects controller problems recorded in the event log: lost links, log rollbacks and dropped events."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

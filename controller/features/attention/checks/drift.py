@@ -1,7 +1,5 @@
 """Detects drift, failed updates and expiring drift waivers."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Detects pending enrollments and nodes whose TPM has changed."""
 
-from __future__ import annotations
-
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
 from controller.features.attention.state_check import CheckContext, subject_check
 from controller.fleet.attention.rules import Severity

@@ -1,7 +1,5 @@
 """Detects unhealthy nodes, node clock skew and dropped reports."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

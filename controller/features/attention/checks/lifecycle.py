@@ -1,7 +1,5 @@
 """Detects nodes that are quarantined or stuck in a lifecycle stage."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from controller.features.attention.conditions import AttentionKind, Condition

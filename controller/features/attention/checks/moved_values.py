@@ -1,7 +1,5 @@
 """Reports the writes that a node's move left behind, and the copies that a move made of since voided writes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition

@@ -1,7 +1,5 @@
 """Detects duplicate node, domain and controller IDs (see `federation.state.name_collisions`)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition

@@ -1,7 +1,5 @@
 """Policies that need attention: aborted revisions, local pauses, restored secrets and obsolete zone patches."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Detects releases that failed a node's pinned-signer check, and artifacts that are held back or missing content."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition

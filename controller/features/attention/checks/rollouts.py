@@ -1,7 +1,5 @@
 """Detects blocked rollouts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition

@@ -1,7 +1,5 @@
 """Version skew: controllers that are too many releases apart, and records that this controller does not understand."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition

@@ -1,7 +1,5 @@
 """Detects nodes whose identity, hardware, software or boot measurements cannot be trusted."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from functools import partial
 

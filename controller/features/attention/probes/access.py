@@ -1,7 +1,5 @@
 """Unintended user access: writes by revoked users, and OIDC tokens that work at several controllers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from controller.features.attention.conditions import AttentionKind, Condition

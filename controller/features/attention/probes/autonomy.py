@@ -1,7 +1,5 @@
 """Warns the operators of a manually synced site before its autonomy restrictions apply."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime
 

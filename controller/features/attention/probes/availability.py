@@ -1,7 +1,5 @@
 """Replicas and external etcd members that are down."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from controller.features.attention.conditions import AttentionKind, Condition

@@ -1,7 +1,5 @@
 """Reports the commands and updates that a controller holds because a sync backlog or bundle is incomplete."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from controller.features.attention.conditions import AttentionKind, Condition

@@ -1,7 +1,5 @@
 """Detects expiring and revoked certificates, missing or failing keys, and a superseded root key."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from datetime import datetime
 

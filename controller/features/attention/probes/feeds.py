@@ -1,7 +1,5 @@
 """Detects stale advisory feeds and failing feed sources."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from controller.features.attention.conditions import AttentionKind, Condition

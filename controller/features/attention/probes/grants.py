@@ -1,7 +1,5 @@
 """Detects a missing membership or key grant, which a restore of the parent can cause."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from controller.features.attention.conditions import AttentionKind, Condition

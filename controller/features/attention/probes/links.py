@@ -1,7 +1,5 @@
 """Detects replication lag, controller clock skew, children near their sync limits, and node report backlogs."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import NamedTuple

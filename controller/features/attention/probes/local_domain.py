@@ -1,7 +1,5 @@
 """Detects settings that disagree with the event log, and the retirement of this controller's own domain."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from controller.config.mismatches import find_config_mismatches

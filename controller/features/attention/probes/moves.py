@@ -1,7 +1,5 @@
 """Detects stalled domain moves, writers that have not confirmed a move, and writes after the cutoff."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from controller.features.attention.conditions import AttentionKind, Condition

@@ -1,7 +1,5 @@
 """Detects redundancy groups that block changes, and groups that no single controller can protect."""
 
-from __future__ import annotations
-
 import shlex
 from collections import defaultdict
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Detects agents and bundles that this controller will keep rejecting until an operator acts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from controller.features.attention.conditions import AttentionKind, Condition

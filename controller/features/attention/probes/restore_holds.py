@@ -1,7 +1,5 @@
 """Reports the nodes that a controller holds because it has lost writes."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Secrets that can no longer be decrypted, or that a revoked controller could read."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import json

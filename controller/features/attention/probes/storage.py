@@ -1,7 +1,5 @@
 """Detects low storage, a damaged log, failed or overdue backups, and content that is missing from replicas."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Iterator

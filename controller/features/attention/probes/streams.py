@@ -1,7 +1,5 @@
 """Detects event streams from other controllers that are quarantined or cannot be applied yet."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from controller.features.attention.conditions import AttentionKind, Condition

@@ -1,7 +1,5 @@
 """Detects a parent or child whose state differs from this controller's, and such mismatches further downstream."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition

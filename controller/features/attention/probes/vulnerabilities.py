@@ -1,7 +1,5 @@
 """Attention items for fixable vulnerabilities, which the `advisories` feature detects."""
 
-from __future__ import annotations
-
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.fleet.attention.signals import VulnerabilityItem
 from souverix.v1 import attention_pb2

@@ -1,7 +1,5 @@
 """The event log RPCs of ControllerService."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator
@@ -70,7 +68,7 @@ class EventLogMethods(ServicePart):
 
     async def watch_log_events(
         self, request: controller_pb2.WatchLogEventsRequest, caller: Caller
-    ) -> AsyncGenerator[controller_pb2.WatchLogEventsResponse, None]:
+    ) -> AsyncGenerator[controller_pb2.WatchLogEventsResponse]:
         """Streams events in log order. They are read from the log on demand, so a slow client needs no queue.
 
         Raises `InvalidWrite`, or `ServiceError` if the resume token has expired.

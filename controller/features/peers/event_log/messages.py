@@ -1,7 +1,5 @@
 """Converts log entries to API messages. A value is redacted unless `LogEventValue` has a field for its type."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from controller.auth.caller import Caller

@@ -1,7 +1,5 @@
 """Selects the log entries that match a request and that its caller may read."""
 
-from __future__ import annotations
-
 import math
 
 from controller.auth.caller import Caller

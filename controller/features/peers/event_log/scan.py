@@ -5,8 +5,6 @@ cursor can point into one. Retention rewrites old commits, which shifts their en
 checksum of the commit's layout, and the scan repeats a commit whose layout has changed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import zlib

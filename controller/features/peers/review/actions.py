@@ -1,7 +1,5 @@
 """Predicts which nodes the commands and jobs of an import would restart."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 

@@ -1,7 +1,5 @@
 """Compares a resource before and after a dry run. Values are formatted as in the audit log, which hides secrets."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import Final
 

@@ -4,8 +4,6 @@ An import takes several commits, and a rollout can start after any of them. A dr
 revision that is active after each commit, and the pauses are committed first. They also survive a failover midway.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from controller.fleet.assignment.rules import id_or_empty

@@ -4,8 +4,6 @@ Every changed resource is accounted for in one of three ways: it is listed, coun
 unrelated to this controller's subtree. The limits apply per kind, so that many changes of one kind cannot hide another.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Predicts which nodes would restart after an import, with the same sampling and comparison as a policy's plan."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Describes which revision of a policy a domain gets from a bundle."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

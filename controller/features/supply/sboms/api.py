@@ -1,7 +1,5 @@
 """Implements the RPCs that find nodes by package and return a node's SBOM history (lineage)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterator, Mapping

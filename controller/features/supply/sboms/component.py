@@ -1,7 +1,5 @@
 """The entry that an SBOM has for each package."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from controller.features.supply.sboms.purls import Package

@@ -5,18 +5,13 @@ same image. For example, given the edges image -> proxy -> zlib and image -> pro
 of zlib is proxy. The yaml library is omitted, because an unidentified part of the image also uses it.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from typing import TypeVar
-
-_Node = TypeVar("_Node", bound=Hashable)
 
 
-def find_dependents(
-    instances: Sequence[tuple[str, _Node]], edges: Iterable[tuple[str, str]]
-) -> dict[_Node, set[_Node]]:
+def find_dependents[Node: Hashable](
+    instances: Sequence[tuple[str, Node]], edges: Iterable[tuple[str, str]]
+) -> dict[Node, set[Node]]:
     """Maps each package to its direct dependents, omitting packages that may have other users.
 
     Args:
@@ -29,8 +24,8 @@ def find_dependents(
     for parent, child in edges:
         if parent != child and child in packages:
             parents[child].add(parent)
-    roots = set[_Node]()
-    dependents, dependencies = defaultdict[_Node, set[_Node]](set), defaultdict[_Node, set[_Node]](set)
+    roots = set[Node]()
+    dependents, dependencies = defaultdict[Node, set[Node]](set), defaultdict[Node, set[Node]](set)
     for reference, package in instances:
         if not parents[reference] or not parents[reference] <= packages.keys():
             roots.add(package)
@@ -42,9 +37,11 @@ def find_dependents(
     return {package: dependents[package] for package in find_reachable(roots, dependencies.__getitem__) - roots}
 
 
-def find_reachable(starts: Iterable[_Node], get_neighbours: Callable[[_Node], Iterable[_Node]]) -> set[_Node]:
+def find_reachable[Node: Hashable](
+    starts: Iterable[Node], get_neighbours: Callable[[Node], Iterable[Node]]
+) -> set[Node]:
     """Returns `starts` and all graph nodes that can be reached from them."""
-    reached, stack = set[_Node](), list(starts)
+    reached, stack = set[Node](), list(starts)
     while stack:
         if (node := stack.pop()) not in reached:
             reached.add(node)

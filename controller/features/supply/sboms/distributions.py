@@ -4,8 +4,6 @@ Fixed versions differ between releases, so a version range applies to only one r
 syft, "debian-12.5" in trivy, "12 (bookworm)" in /etc/os-release, "Debian:12" in OSV, and "bookworm" to users.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Determines which nodes run a package, based on their host and release SBOMs."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable
 from typing import Final

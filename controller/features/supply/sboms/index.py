@@ -8,8 +8,6 @@ does not reveal another domain's SBOM. Indexed documents persist across restarts
 rebuilt at startup from the read model's columns, once for each group of nodes with the same software.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading
@@ -381,7 +379,7 @@ class LiveSboms:
             if await self._blobs.missing_for_owners(ContentClaim(domain, chunk) for chunk in reference.chunks):
                 return None
             return await self._blobs.assemble(reference.chunks, MAX_SBOM_BYTES)
-        except (BlobStoreError, OSError):
+        except BlobStoreError, OSError:
             return b""
 
     def _mark_invalid(self, claim: _Claim) -> None:

@@ -10,8 +10,6 @@ RPM advisories name binary packages instead, so every package of the running ker
 kernel-modules and so on.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Records each node's lineage: the history of its host and release SBOMs, newest first, in one replicated record."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import chain, filterfalse

@@ -1,7 +1,5 @@
 """Tracks the nodes whose SBOMs must be indexed, and groups those that have the same host SBOM."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final

@@ -5,8 +5,6 @@ disagree on where to put the epoch, the distribution and a Go module's path, so 
 An ambiguous spelling produces only a possible match.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from typing import Final, NamedTuple

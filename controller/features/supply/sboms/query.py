@@ -1,7 +1,5 @@
 """Parses a package query, which consists of a package URL or plain name and a version range."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from contextlib import suppress

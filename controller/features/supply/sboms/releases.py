@@ -1,7 +1,5 @@
 """Finds release SBOMs by the digests that nodes have measured. A reported version alone is never sufficient."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from controller.fleet.state_view import get_resource_name

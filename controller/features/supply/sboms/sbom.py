@@ -11,8 +11,6 @@ An SBOM covers a package type if it lists all installed packages of that type. C
 `souverix:covers` property or by a document-level composition. By default, an SBOM covers the types that it contains.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set

@@ -4,8 +4,6 @@ Only the fields that queries use are validated. SPDX 2.3 cannot declare a docume
 cover the package types that it contains.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final

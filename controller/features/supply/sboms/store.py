@@ -12,8 +12,6 @@ A document's covered package types are indexed as markers, which are components 
 batches, and the current segment stays in memory until its batch is written.
 """
 
-from __future__ import annotations
-
 import functools
 import sqlite3
 import threading

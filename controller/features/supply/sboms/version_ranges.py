@@ -10,8 +10,6 @@ Other notations and unsatisfiable ranges are rejected with a message that quotes
 silently misinterpreted.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Callable, Iterator
@@ -111,7 +109,7 @@ class VersionRange:
         try:
             key = self._scheme.key(version)
             is_in_range = any(_satisfies(conjunction, key, self._scheme) for conjunction in conjunctions)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return InRange.UNKNOWN
         return InRange.YES if is_in_range else InRange.NO
 

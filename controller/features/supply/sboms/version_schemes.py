@@ -4,8 +4,6 @@ Schemes are named after package URL types. A scheme converts a valid version to 
 of package types without a scheme are never compared.
 """
 
-from __future__ import annotations
-
 import functools
 import pkgutil
 import re

@@ -1,7 +1,5 @@
 """Formats the status of an air gap."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rich.text import Text

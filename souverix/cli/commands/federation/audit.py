@@ -4,8 +4,6 @@ The controller verifies its own log. Exported files are verified locally by `sou
 Verification failures have dedicated exit codes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Commands that show and transfer a domain's authority, change its autonomy and sync mode, and retire it."""
 
-from __future__ import annotations
-
 import sys
 import time
 from typing import Any

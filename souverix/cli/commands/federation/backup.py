@@ -3,8 +3,6 @@
 Restores are done offline on the controller's host, with `souverix-controller restore`.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 Files are written atomically. The offline commands are in `souverix.cli.commands.federation.bundle_inspection`.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

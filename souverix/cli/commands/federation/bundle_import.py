@@ -1,7 +1,5 @@
 """Uploads the files of `souverixctl bundle import`, to preview or to import them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import BinaryIO

@@ -3,8 +3,6 @@
 These cannot check whether a bundle is consistent with the recipient's event log, which requires a controller.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

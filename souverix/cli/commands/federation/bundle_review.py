@@ -1,7 +1,5 @@
 """Formats the preview of a bundle import, and the summary of an export."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from rich.filesize import decimal

@@ -1,7 +1,5 @@
 """Commands that show and resolve conflicts, which are concurrent writes to the same key."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """Parses and formats the settings of a domain's controller, and describes a domain that waits for its controller."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

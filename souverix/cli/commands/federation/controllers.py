@@ -1,7 +1,5 @@
 """`souverixctl get controllers`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from souverix.cli import listing, verbs

@@ -1,7 +1,5 @@
 """Commands that manage domains. The domain authority commands are in `authority`."""
 
-from __future__ import annotations
-
 import shutil
 import textwrap
 from collections.abc import Callable, Mapping, Sequence

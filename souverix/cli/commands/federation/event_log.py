@@ -1,7 +1,5 @@
 """The command that lists, follows and fetches the events in a controller's log."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """Commands that move a domain to a new parent and show the move's progress."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

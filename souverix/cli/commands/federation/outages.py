@@ -1,7 +1,5 @@
 """Commands that list a domain's outages and show the decisions made on both sides of the partition."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

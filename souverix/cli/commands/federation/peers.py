@@ -3,8 +3,6 @@
 All output reflects the view of the controller that the CLI is connected to.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Sequence
 from datetime import UTC, datetime
 from typing import Any

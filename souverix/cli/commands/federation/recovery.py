@@ -1,7 +1,5 @@
 """`souverixctl federation confirm-membership`, which ends recovery mode after a restore."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

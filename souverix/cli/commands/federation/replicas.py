@@ -1,7 +1,5 @@
 """Commands that list and remove a controller's replicas."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

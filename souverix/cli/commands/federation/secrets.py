@@ -1,7 +1,5 @@
 """Lists secrets, and warns about the secrets that a retired, revoked or moved controller can still decrypt."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

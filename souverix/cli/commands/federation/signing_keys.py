@@ -1,7 +1,5 @@
 """Commands that register and revoke controllers, manage signing keys, and accept or discard unapplied events."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

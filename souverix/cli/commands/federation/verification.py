@@ -1,7 +1,5 @@
 """Commands that investigate and repair a state mismatch between two controllers."""
 
-from __future__ import annotations
-
 import click
 from google.protobuf.duration_pb2 import Duration
 from rich.text import Text

@@ -1,7 +1,5 @@
 """Commands that list, acknowledge and snooze attention items. The controller computes the scores that rank them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """Downloads blobs. The output file is created only after the content matches its digest."""
 
-from __future__ import annotations
-
 import hashlib
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """`souverixctl command cancel`, and the list of work that a user leaves behind when their access is removed."""
 
-from __future__ import annotations
-
 import shlex
 import uuid
 from collections.abc import Mapping

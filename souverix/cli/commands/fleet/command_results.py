@@ -1,7 +1,5 @@
 """Prints the results of a command: each node as it finishes, and then a summary."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections import Counter
@@ -237,7 +235,7 @@ def follow_results(
             if progress.is_over or (progress.awaits_only_bundles and not waits_for_bundles):
                 break
             printer.show_progress()
-    except (KeyboardInterrupt, ApiError):
+    except KeyboardInterrupt, ApiError:
         printer.finish()
         output.note(f"no result yet from {progress.describe_remaining()}; to resume, run: {resume}", "")
         raise

@@ -1,7 +1,5 @@
 """`souverixctl command`, and the verbs that list, watch and wait for node commands."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Mapping, Sequence

@@ -3,8 +3,6 @@
 Drift is the difference between a node's desired and actual state, as computed by the controller.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

@@ -3,8 +3,6 @@
 The commands that manage declared edges are in `relationships`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

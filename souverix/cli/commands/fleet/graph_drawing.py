@@ -1,7 +1,5 @@
 """Renders the fleet graph as a text tree or in Graphviz DOT format."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 
 from rich.text import Text

@@ -1,7 +1,5 @@
 """Commands that show a node's recorded history, its observations, and the events derived from them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

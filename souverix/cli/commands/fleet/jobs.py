@@ -1,7 +1,5 @@
 """Jobs, which run a command once on many nodes, in waves. A job is named DOMAIN/ID."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import click

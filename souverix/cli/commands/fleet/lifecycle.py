@@ -1,7 +1,5 @@
 """`souverixctl set lifecycle`, which changes the lifecycle phase of one node or a selection of nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

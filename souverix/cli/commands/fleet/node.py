@@ -3,8 +3,6 @@
 With --why, the controller explains how a field got its value.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Applies a change sequentially to every node selected by --domain, --filter or -l."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Commands that create and move nodes, set their desired state, and reset their agent key."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,10 +1,8 @@
 """The get, set, edit, delete, label and wait commands for nodes. See also `node` and `node_writes`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 from google.protobuf.field_mask_pb2 import FieldMask
@@ -53,8 +51,6 @@ POLICY_INDEPENDENT_FIELDS = FieldMask(
 )
 
 PLACEMENT_MASK = FieldMask(paths=["id", "domain"])
-
-Reply = TypeVar("Reply")
 
 
 def format_connectivity_mode(node: node_pb2.Node) -> Cell:
@@ -231,7 +227,7 @@ def _show_node_counts(session: Session, option_values: Mapping[str, Any]) -> Non
     print_data_age(session, reply)
 
 
-def _fetch_without_stale_policies(session: Session, request: Any, fetch: Callable[[], Reply]) -> Reply:
+def _fetch_without_stale_policies[Reply](session: Session, request: Any, fetch: Callable[[], Reply]) -> Reply:
     """Returns the result of `fetch`, which must send `request`. Raises ApiError.
 
     If --current is set and the policies cannot be confirmed as current, retries without the policy-dependent fields.

@@ -3,8 +3,6 @@
 The controller computes the counts for each domain.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

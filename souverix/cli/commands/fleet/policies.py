@@ -1,7 +1,5 @@
 """Commands that manage policies and assess whether they are safe to expand. A policy is named DOMAIN/ID."""
 
-from __future__ import annotations
-
 import json
 
 import click

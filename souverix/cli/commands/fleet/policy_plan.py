@@ -1,7 +1,5 @@
 """Prints the plan for a policy edit or a job: the affected nodes, blockers and warnings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from souverix.cli import options

@@ -1,7 +1,5 @@
 """`souverixctl get reconnects`, which shows the progress of nodes that replay a backlog after reconnecting."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Relationships, the declared edges of the fleet graph. A relationship is named DOMAIN/ID."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

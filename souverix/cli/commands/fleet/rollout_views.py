@@ -1,7 +1,5 @@
 """Prints a rollout's status: wave progress bars, the disruption budget by domain, and the remaining nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from souverix.cli.output.times import format_age, format_time

@@ -1,7 +1,5 @@
 """Commands that monitor and control rollouts. A rollout is named after its policy or job."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """The scripts section of `souverixctl describe node`."""
 
-from __future__ import annotations
-
 import shlex
 
 from souverix.cli.results import age

@@ -1,7 +1,5 @@
 """The options with which commands and jobs run a script."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

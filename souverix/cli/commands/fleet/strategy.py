@@ -1,7 +1,5 @@
 """The options that set the rollout strategy of a policy or a job."""
 
-from __future__ import annotations
-
 import re
 
 import click

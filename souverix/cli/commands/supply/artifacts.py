@@ -3,15 +3,13 @@
 An artifact is a software version that nodes may run, with evidence of its origin that the controller verifies.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 from cryptography import x509
@@ -54,8 +52,6 @@ MAX_FILE_BYTES = 16 * 1024 * 1024
 
 #: The chunk size for uploads.
 CHUNK_BYTES = 128 * 1024
-
-_Request = TypeVar("_Request")
 
 
 def _format_verdict_state(verdict: Any) -> Cell:
@@ -458,7 +454,9 @@ def _upload_envelope(session: Session, document: bytes, domain: str) -> observat
     return reply.blob
 
 
-def _iter_upload_requests(request_type: Callable[..., _Request], document: bytes, domain: str) -> Iterator[_Request]:
+def _iter_upload_requests[Request](
+    request_type: Callable[..., Request], document: bytes, domain: str
+) -> Iterator[Request]:
     for offset in range(0, len(document), CHUNK_BYTES):
         yield request_type(data=document[offset : offset + CHUNK_BYTES], domain=domain)
 

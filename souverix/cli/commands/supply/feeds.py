@@ -1,7 +1,5 @@
 """Commands that list and import a controller's security advisory feeds."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Imports a container image as an artifact: its blobs, signatures, attestations and SBOMs."""
 
-from __future__ import annotations
-
 import re
 import tempfile
 from collections.abc import Sequence

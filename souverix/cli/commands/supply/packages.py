@@ -3,8 +3,6 @@
 Results always report how much data is unknown, so that missing data is not mistaken for a clean result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

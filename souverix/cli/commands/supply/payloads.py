@@ -1,7 +1,5 @@
 """Commands that upload, download and delete payloads (the content of artifacts) on a controller."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import time

@@ -1,7 +1,5 @@
 """Commands for the two ways to suppress a vulnerability: signed VEX documents and operator exemptions."""
 
-from __future__ import annotations
-
 import gzip
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Lists the vulnerabilities in nodes and releases, always together with feed ages and coverage gaps."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from souverix.cli import listing, options, verbs

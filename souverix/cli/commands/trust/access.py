@@ -1,7 +1,5 @@
 """Commands that manage role bindings and check permissions. A role binding is named DOMAIN/ID."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any
 

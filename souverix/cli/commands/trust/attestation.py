@@ -3,8 +3,6 @@
 Nodes sign measurements of their software and host, and the controller verifies them.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import Any

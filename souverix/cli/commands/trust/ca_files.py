@@ -1,7 +1,5 @@
 """Reads CA directories, certificate signing requests, certificates and passphrase files."""
 
-from __future__ import annotations
-
 import os
 from datetime import UTC, datetime
 from functools import partial

@@ -1,7 +1,5 @@
 """Commands that revoke certificates and list revocations. The commands that issue certificates are in `pki`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

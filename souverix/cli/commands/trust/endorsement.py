@@ -1,7 +1,5 @@
 """Commands that manage a domain's registered TPM endorsement keys and trusted TPM manufacturers."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads a manufacturer's list of endorsement keys from CSV."""
 
-from __future__ import annotations
-
 import base64
 import codecs
 import contextlib

@@ -3,8 +3,6 @@
 A token is named DOMAIN/ID, and an enrollment is named DOMAIN/NODE.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

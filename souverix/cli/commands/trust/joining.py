@@ -1,7 +1,5 @@
 """`auth join` and `pki admit`, which authenticate to an enrollment listener with a join token, not a certificate."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext, suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`souverixctl pki key`, and the loading of private keys from files or pkcs11: URIs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -4,8 +4,6 @@ These commands work on local files, without a controller. They overwrite files o
 cannot be recovered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -3,12 +3,10 @@
 Private keys never leave the local machine. The root controller validates a new root key when it is published.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -40,8 +38,6 @@ from souverix.trust.errors import KeyUnreadable
 from souverix.trust.files import write_file
 from souverix.trust.keys import is_encrypted, read_signing_key
 from souverix.v1 import signing_key_pb2
-
-T = TypeVar("T")
 
 group = Verbs(
     "root",
@@ -184,7 +180,7 @@ def _show_root_keys(session: Session, roots: Sequence[str], trusted_root: str) -
     session.output.table(("ROOT", "PUBLIC KEY", ""), rows, "no roots: the chain is empty")
 
 
-def _parse_file(path: Path, max_bytes: int, parse: Callable[[bytes], T]) -> T:
+def _parse_file[T](path: Path, max_bytes: int, parse: Callable[[bytes], T]) -> T:
     """Reads and parses a file of at most `max_bytes` bytes. Raises `BadInput`."""
     try:
         return parse(read_bounded(path, max_bytes))

@@ -3,8 +3,6 @@
 Private keys are used locally and are never sent to a controller.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import suppress

@@ -4,13 +4,11 @@ themselves.
 Private keys never leave the local machine, and none of the signed content comes from a controller.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -34,8 +32,6 @@ from souverix.trust.evidence.pins import ROTATION_TYPE, read_pins, read_rotation
 from souverix.trust.evidence.release_statements import MAX_COUNTER, ReleaseStatement, sign_envelope, sign_release
 from souverix.trust.files import write_file
 from souverix.v1 import artifact_pb2
-
-T = TypeVar("T")
 
 _file_option = partial(option, type=options.FILE)
 _COUNTER = click.IntRange(1, MAX_COUNTER)
@@ -211,7 +207,7 @@ def publish_pins(session: Session, file: Path, domain: str, **option_values: Any
     present_write(session, retry_on_etag_mismatch(add_rotation), outcome)
 
 
-def _parse_file(path: Path, parse: Callable[[bytes], T]) -> T:
+def _parse_file[T](path: Path, parse: Callable[[bytes], T]) -> T:
     """Reads and parses a file. Raises `BadInput` or `FilesUnusable`."""
     data = read_bounded(path, MAX_ENVELOPE_BYTES)
     try:

@@ -1,7 +1,5 @@
 """The client end of a tunnel, which adapts the blocking gRPC client to asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor

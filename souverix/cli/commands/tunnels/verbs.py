@@ -1,7 +1,5 @@
 """`souverixctl logs` and `souverixctl port-forward`."""
 
-from __future__ import annotations
-
 import asyncio
 import codecs
 import os

@@ -1,7 +1,5 @@
 """The graph's colourings. Each divides a vertex's nodes into shades, and every node has exactly one shade."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 

@@ -5,8 +5,6 @@ routed shortest first, and each uses the innermost lane that is free in all of i
 rows 1-2 and rows 3-4 share the first lane, and a flow between rows 1-4 goes around both in the second lane.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Describes the graph's edges: their types, their health, and the sync links between controllers."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from souverix.console.display import EnumTable

@@ -1,7 +1,5 @@
 """The state of a graph view. All of it is in the URL, so a view can be shared and survives live updates."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from urllib.parse import quote, unquote, urlencode

@@ -1,7 +1,5 @@
 """Arranges a grouped graph as a tree of domains, domain groups, relays, node groups and nodes."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field

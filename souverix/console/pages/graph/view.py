@@ -1,7 +1,5 @@
 """Loads the graph for a page, and answers the templates' questions about it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Mapping

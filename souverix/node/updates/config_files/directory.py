@@ -1,7 +1,5 @@
 """File access that cannot escape a directory, even if the component's user modifies the directory concurrently."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

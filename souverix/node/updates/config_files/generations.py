@@ -10,8 +10,6 @@ template first replaces `nginx.conf`, the journal records both the new generatio
 On a TPM-backed node, generations that contain secrets are encrypted in the journal. The design is specific to Souverix.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets
@@ -103,7 +101,7 @@ class ConfigFiles:
                 stored_journal = from_stored_table(
                     _Journal, _map_generations(json.loads(self._file.read_bytes()), self._decrypt_generation)
                 )
-            except (ValueError, TypeError, KeyError):  # The error message could contain a secret.
+            except ValueError, TypeError, KeyError:  # The error message could contain a secret.
                 raise ValueError(f"{self._file} is corrupt; delete it") from None
             if secret_directory is not None and self._has_plaintext_secrets:
                 with overwrite_if_unlinked(self._file):
@@ -134,7 +132,7 @@ class ConfigFiles:
         try:
             sources = TemplateSources(self._settings, release, measured.config)
             paths, is_stale = sources.paths, sources.digest != current.sources
-        except (OSError, ValueError):  # The resulting update reports the error.
+        except OSError, ValueError:  # The resulting update reports the error.
             paths, is_stale = [MANIFEST_FILE], True
         files = MeasuredFiles(
             paths=tuple(sorted({*paths, *journal.written})),
@@ -361,7 +359,7 @@ def list_rendered_files(work_dir: Path) -> list[tuple[Path, str]]:
         return [(Path(journal["directory"]), path) for path in journal["written"]]
     except FileNotFoundError:
         return []
-    except (ValueError, TypeError, KeyError):  # The error message could contain a secret.
+    except ValueError, TypeError, KeyError:  # The error message could contain a secret.
         raise ValueError(f"{file} is corrupt") from None
 
 

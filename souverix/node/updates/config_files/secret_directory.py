@@ -4,8 +4,6 @@ The files are stored on tmpfs, with symlinks at their usual paths. An encrypted 
 reboot.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

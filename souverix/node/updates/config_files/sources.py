@@ -1,7 +1,5 @@
 """The inputs for rendering a component's files: its release, its configuration and its node-local settings."""
 
-from __future__ import annotations
-
 import grp
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Deletes the configuration files that updates have written outside a component's work directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from souverix.node.logs import EventLog

@@ -4,14 +4,12 @@ Each history leaves out a random part of the faults, so that the others get deep
 testing (Groce et al., ISSTA 2012).
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import product
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.fleet.ground_truth.claims import FalseClaim
 from tests.fleet.ground_truth.commands.rules import REACTION_S, RuleChecker
@@ -28,8 +26,6 @@ from tests.fleet.ground_truth.commands.truth import (
 from tests.fleet.ground_truth.commands.views import get_restart_label
 from tests.fleet.ground_truth.commands.world import OPERATORS, RESTARTABLE_NODES, CommandWorld
 from tests.fleet.scripts import Behaviour
-
-T = TypeVar("T")
 
 STEP_COUNT = 20
 
@@ -174,7 +170,7 @@ def _choose_step(world: CommandWorld, rng: random.Random, omitted: set[Callable[
     return action, _aim(rng, choices, lambda arguments: arguments[0] in busy)
 
 
-def _aim(rng: random.Random, choices: list[T], is_interesting: Callable[[T], bool]) -> T:
+def _aim[T](rng: random.Random, choices: list[T], is_interesting: Callable[[T], bool]) -> T:
     interesting = list(filter(is_interesting, choices))
     return rng.choice(interesting if interesting and rng.random() < AIM_PROBABILITY else choices)
 

@@ -4,8 +4,6 @@ The checks follow the rules of delivery in docs/reference/commands.md, and share
 after the history, because a claim such as EXPIRED is also about the future.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from itertools import combinations, pairwise

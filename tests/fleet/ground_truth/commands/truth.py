@@ -3,8 +3,6 @@
 Times are seconds on the monotonic clock, which no host's clock step affects.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Reads what a controller's public API says about commands. This module imports only the API's messages."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ global ─┬─ zone: left and right (a redundancy group), and late
         └─ island (air-gapped): remote
 """
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 import time

@@ -1,7 +1,5 @@
 """A scripted registry, and a user who has no logins and no proxy."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

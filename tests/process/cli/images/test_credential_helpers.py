@@ -1,7 +1,5 @@
 """Registry logins that come from credential helper programs."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

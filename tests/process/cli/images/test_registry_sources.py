@@ -1,7 +1,5 @@
 """Images and their signatures are read from a scripted registry over HTTP."""
 
-from __future__ import annotations
-
 import gzip
 import itertools
 import json

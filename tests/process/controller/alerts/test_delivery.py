@@ -1,7 +1,5 @@
 """Webhooks and audit entries are delivered over real connections despite receiver outages and failovers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

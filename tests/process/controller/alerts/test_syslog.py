@@ -1,7 +1,5 @@
 """A batch counts as delivered only if the receiver has read all of it, on each event loop and with and without TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

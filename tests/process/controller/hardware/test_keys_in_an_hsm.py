@@ -1,7 +1,5 @@
 """A region's CA key is imported into SoftHSM and rotated there."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

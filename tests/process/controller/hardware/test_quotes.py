@@ -1,7 +1,5 @@
 """swtpm quotes over real streams. Each trigger, policy change or release change causes exactly one challenge."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Attempts to bypass TPM bindings and the hardware key requirement, and TPM nodes during CA rotation."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import AsyncIterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """TPM enrollment and the resulting binding, with swtpm and a running controller."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Replicas of one controller in this process: a real etcd, mutual TLS, and a directory for each."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

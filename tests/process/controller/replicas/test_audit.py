@@ -1,7 +1,5 @@
 """Every write that concerns replicas is audited."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from controller.app import FEATURES

@@ -1,7 +1,5 @@
 """Content stored outside the event log survives the loss of a replica's disk."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import deque

@@ -1,7 +1,5 @@
 """Imported advisory feeds survive a failover."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.features.advisories.feeds import distribution

@@ -1,7 +1,5 @@
 """A replica that was offline catches up automatically, and reports content as unknown in the meantime."""
 
-from __future__ import annotations
-
 import random
 from asyncio import to_thread
 

@@ -1,7 +1,5 @@
 """A standby shows recorded node states as current only while its leader can keep them up to date."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import grpc

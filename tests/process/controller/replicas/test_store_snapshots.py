@@ -1,7 +1,5 @@
 """A replica starts from another replica's state store, over mTLS and with a real etcd."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import aclosing

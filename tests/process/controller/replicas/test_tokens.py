@@ -1,7 +1,5 @@
 """Tokens for replicas."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from io import BytesIO
 from typing import Any

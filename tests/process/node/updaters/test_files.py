@@ -1,7 +1,5 @@
 """The `files` updater, with real archives."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

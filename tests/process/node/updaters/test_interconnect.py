@@ -1,7 +1,5 @@
 """The `interconnect` example's updater measures real files."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 

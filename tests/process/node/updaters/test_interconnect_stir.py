@@ -5,8 +5,6 @@ Of 15,935 real certificates, 73% last 30 days or less, and 48% last eight days o
 RFC 5280 (path validation) and ATIS-1000080 (certificate profile and indirect CRL).
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """The `template` updater works unmodified, so it is a sound starting point for custom updaters."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

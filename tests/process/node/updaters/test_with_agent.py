@@ -1,7 +1,5 @@
 """The agent with a built-in updater: successful, rolled back and rejected updates."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import shutil

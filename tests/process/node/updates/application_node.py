@@ -1,7 +1,5 @@
 """An updater service that adds applications with the real `files` updater, one step at a time."""
 
-from __future__ import annotations
-
 import base64
 import time
 from pathlib import Path

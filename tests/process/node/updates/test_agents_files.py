@@ -1,7 +1,5 @@
 """The agent cannot use files in its directory to make the privileged updater service access other paths."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

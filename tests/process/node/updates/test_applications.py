@@ -1,7 +1,5 @@
 """The updater service adds and removes applications with the `files` updater, without trusting the agent's files."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from dataclasses import replace

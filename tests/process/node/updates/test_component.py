@@ -1,7 +1,5 @@
 """Updates of a single component, using a real shell script updater that manages a few files."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Templated configuration files, with the real `files` updater and renderer."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A fix that arrives while a command's restart waits for a component that stays down."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A release fills the disk and dies during its soak. The disk is a real tmpfs, which also holds the temporary files."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterator
 from dataclasses import replace

@@ -4,8 +4,6 @@ With a bad listen address, the unit of Kamailio 5.6.3 (Debian 12, systemd 252) f
 rollback restored SIP only after 303 s. In these tests, the start timeout is 8 s.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The updater receives only the image content that matches the digest and the node's platform."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The updater service resumes after being killed, and exits with the agent."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The scripts of a release follow its installation, rollback and verification."""
 
-from __future__ import annotations
-
 import io
 import tarfile
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Soaks, groups and rollback with the `files` updater. Version 1 of each component is preinstalled."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

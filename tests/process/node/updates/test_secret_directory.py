@@ -1,7 +1,5 @@
 """Secrets on a node with keys in swtpm, using the real `files` updater and a fake clock."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

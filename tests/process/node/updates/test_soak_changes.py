@@ -1,7 +1,5 @@
 """A target that arrives during a soak waits for it, unless the controller interrupts the soak."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

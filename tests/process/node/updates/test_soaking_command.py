@@ -1,7 +1,5 @@
 """Commands during a soak that the real updater service rolls back."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Handling of misbehaving updaters."""
 
-from __future__ import annotations
-
 import os
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The updater service installs only verified releases, regardless of the files in the agent's directory."""
 
-from __future__ import annotations
-
 import base64
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Well-formed requests from an attacker in zone A, which mix the zone's own names with guessed names."""
 
-from __future__ import annotations
-
 import base64
 import random
 import re

@@ -1,7 +1,5 @@
 """Planted bugs that the hostile zone must find. Each disables a safeguard, and names the steps that expose it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple

@@ -10,8 +10,6 @@ These invariants must hold:
 SOUVERIX_HOSTILE_EXAMPLES sets the number of federations. SOUVERIX_HOSTILE_FAULT injects a bug from `planted.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Fixtures for the updaters that need a machine of their own."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

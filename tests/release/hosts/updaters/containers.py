@@ -1,7 +1,5 @@
 """A machine with podman, and the prerequisites for running images on it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

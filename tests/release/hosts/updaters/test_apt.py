@@ -1,7 +1,5 @@
 """The `apt` updater, with real packages on an isolated machine."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The `compose` updater, with Docker Compose and real containers. Podman runs on an isolated machine."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -3,8 +3,6 @@
 The device is fwupd's simulated webcam. It always updates to version 1.2.3, or to 1.2.2 if downgrades are allowed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -2,8 +2,6 @@
 a shell.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The `rauc` updater, with a real RAUC on an isolated machine. Slots are files, and reboots are simulated."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path

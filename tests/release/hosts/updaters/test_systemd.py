@@ -1,7 +1,5 @@
 """The `systemd` updater, with a real systemd on an isolated machine."""
 
-from __future__ import annotations
-
 import tarfile
 from collections.abc import Iterator
 from functools import partial

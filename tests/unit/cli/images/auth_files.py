@@ -1,7 +1,5 @@
 """Writes the credential files of container tools."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A user who has no logins and no proxy."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A scripted registry, for features that the real test registry lacks and for misbehaviour."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping

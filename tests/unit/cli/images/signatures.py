@@ -1,7 +1,5 @@
 """Builds the OCI artifacts that carry image signatures."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from securesystemslib.signer._crypto_signer import CryptoSigner

@@ -1,7 +1,5 @@
 """Reading registry credentials stored by Podman and Docker."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

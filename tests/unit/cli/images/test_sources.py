@@ -1,7 +1,5 @@
 """Image sources: OCI layouts, registry references and default artifact IDs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

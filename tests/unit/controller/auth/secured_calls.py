@@ -1,7 +1,5 @@
 """Fake calls that present a client certificate, and a regional authenticator that checks them."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from typing import Any
 

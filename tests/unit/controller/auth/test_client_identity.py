@@ -1,7 +1,5 @@
 """Tests mTLS client authentication against the trusted CAs, including during long-running RPCs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Tests which certificates of a controller's former domain remain valid after a domain move."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 from cryptography import x509

@@ -1,7 +1,5 @@
 """Tests the access rules declared in the API schema."""
 
-from __future__ import annotations
-
 from controller.auth.methods import API_MODULES, METHODS
 from controller.auth.roles import Role
 from controller.auth.scope import ScopeRule

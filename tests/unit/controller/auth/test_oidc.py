@@ -1,7 +1,5 @@
 """Tests OIDC authentication: token parsing, aborting running RPCs, and excluding tokens from machine streams."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Tests the scope and lifetime of tokens that users sign with their certificate's key."""
 
-from __future__ import annotations
-
 import base64
 from dataclasses import replace
 from datetime import timedelta

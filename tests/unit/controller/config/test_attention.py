@@ -1,7 +1,5 @@
 """Tests defaults, overrides and validation of the [attention] section."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

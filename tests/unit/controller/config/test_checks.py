@@ -1,7 +1,5 @@
 """Tests that invalid configuration is rejected with the path of the offending setting."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests global and per-domain thresholds in the [connectivity] section."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests in-place editing of configuration files."""
 
-from __future__ import annotations
-
 import tomllib
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests configuration file loading, defaults and error locations."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

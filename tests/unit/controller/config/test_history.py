@@ -1,7 +1,5 @@
 """Tests the [history] and [backup] sections."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests global and per-domain control of automatic transitions in the [lifecycle] section."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests receiver settings. Plaintext is allowed only to the local host."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that backups include every file that the configuration references."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests the blob store on a real directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the feed of content store additions that other replicas read."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

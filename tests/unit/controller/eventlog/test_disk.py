@@ -1,7 +1,5 @@
 """Tests the reporting of full and read-only disks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from controller.eventlog.etcd_reader import MAX_PAGE_COMMITS, CommitSizes

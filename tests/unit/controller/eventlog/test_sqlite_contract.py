@@ -1,7 +1,5 @@
 """The SQLite log fulfils the log contract."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from uuid import uuid4
 

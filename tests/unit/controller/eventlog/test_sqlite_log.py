@@ -1,7 +1,5 @@
 """Tests behaviour specific to the SQLite event log."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator, Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests how a node's connection schedule affects a new command."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 from controller.fleet.state_view import timestamp

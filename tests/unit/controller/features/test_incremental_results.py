@@ -1,7 +1,5 @@
 """Compares the results that timers and commit callbacks maintain incrementally with the full computation."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from functools import partial

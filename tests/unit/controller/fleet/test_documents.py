@@ -1,7 +1,5 @@
 """Documents merge as JSON merge patches do."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from controller.fleet.drift_waivers import (

@@ -2,8 +2,6 @@
 throttled.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from controller.features.attention.checks.controllers import check_log_rollback

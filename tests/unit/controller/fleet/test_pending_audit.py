@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from controller.fleet.pending_audit import BATCH_QUARANTINED, MAX_GROUPS, PendingAudit
 from federation.events.aspects import AUDIT
 from federation.events.codec import Write

@@ -1,7 +1,5 @@
 """Tests recovery mode after a restore, including with a hostile or very large sibling."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.fleet import recovery

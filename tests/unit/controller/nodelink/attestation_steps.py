@@ -1,7 +1,5 @@
 """Requests attestations, and answers challenges as an agent would."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from controller.fleet.supply.policy_evaluator import spec_digest

@@ -1,7 +1,5 @@
 """Sends the reports that a relay has stored for a node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

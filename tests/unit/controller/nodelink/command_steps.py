@@ -1,7 +1,5 @@
 """Issues commands, and follows their deliveries."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

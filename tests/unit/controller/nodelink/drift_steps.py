@@ -1,7 +1,5 @@
 """Declares a version, and enables drift correction."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from federation.events.codec import ASPECTS

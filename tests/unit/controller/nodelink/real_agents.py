@@ -1,7 +1,5 @@
 """Runs a real agent in the process of a test."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Builds agent reports, and inspects the events that they produce."""
 
-from __future__ import annotations
-
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import observation_pb2
 from tests.unit.controller.harness import Controller

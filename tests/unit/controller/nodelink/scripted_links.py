@@ -1,7 +1,5 @@
 """Agents and relays whose messages a test sends frame by frame, with real keys and proofs."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from typing import Any

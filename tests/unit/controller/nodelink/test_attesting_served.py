@@ -1,7 +1,5 @@
 """Tests attestation challenges, statement validation and recording over real streams."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 from pathlib import Path

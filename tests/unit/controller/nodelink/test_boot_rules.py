@@ -1,7 +1,5 @@
 """The boot rules, applied to the real boots in tests/boot_logs."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.fleet.attestation.boot_rules import (

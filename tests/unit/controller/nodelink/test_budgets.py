@@ -1,7 +1,5 @@
 """Tests that only valid reports within a node's budget are written. Other reports are acknowledged and counted."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests that reports buffered by a relay are accepted once, in order, and only as signed by the agent."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests when a command shares its commit with its dispatch, and that it is sent only if that commit is durable."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests command delivery during failover and event log outages."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

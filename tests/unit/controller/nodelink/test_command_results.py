@@ -1,7 +1,5 @@
 """Tests validation of the command results that nodes send."""
 
-from __future__ import annotations
-
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import get_delivery_key
 from federation.events.aspects import DELIVERY

@@ -1,7 +1,5 @@
 """Commands to nodes of a frozen domain."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the round trip of a command from client to node over real streams."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

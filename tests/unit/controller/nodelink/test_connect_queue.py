@@ -1,7 +1,5 @@
 """Tests ordering and slot usage in the connect queue for reconnecting nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from datetime import timedelta

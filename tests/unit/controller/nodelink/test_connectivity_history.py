@@ -1,7 +1,5 @@
 """Tests rate limiting of recorded connectivity transitions, and the link table sweep."""
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests pushing desired state to nodes without a command, over real streams."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

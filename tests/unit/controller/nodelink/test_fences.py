@@ -1,7 +1,5 @@
 """Only the controller's own signature on a higher fence makes it start a new incarnation."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 from controller.eventlog.errors import Fenced

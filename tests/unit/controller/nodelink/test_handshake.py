@@ -1,7 +1,5 @@
 """Tests node enrollment during the handshake."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

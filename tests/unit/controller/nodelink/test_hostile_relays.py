@@ -1,7 +1,5 @@
 """Tests a real agent and controller over TLS, with an attacker between them who has a relay's key."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Tests vouchers, with which a node certificate endorses its agent's key, both directly and through relays."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 from typing import Any

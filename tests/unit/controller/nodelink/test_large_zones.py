@@ -1,7 +1,5 @@
 """Tests heartbeat timing and reconnects in a large zone, over real streams."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests how node links are accepted, recorded and closed, over real streams."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

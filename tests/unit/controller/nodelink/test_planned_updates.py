@@ -1,7 +1,5 @@
 """Tests that updates of attested nodes are recorded before they are sent, so that their measurements are accepted."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from google.protobuf.struct_pb2 import Struct

@@ -1,7 +1,5 @@
 """Tests reports, commands and failover with a real agent."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch

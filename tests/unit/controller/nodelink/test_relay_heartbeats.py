@@ -1,7 +1,5 @@
 """Tests that batched heartbeats are validated and equivalent to individual heartbeats."""
 
-from __future__ import annotations
-
 import math
 import random
 

@@ -1,7 +1,5 @@
 """Tests serving, path changes and disconnection of relayed nodes, over a real stream."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

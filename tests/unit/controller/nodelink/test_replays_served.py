@@ -1,7 +1,5 @@
 """Tests listing and watching the backlog replays of reconnecting nodes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import grpc

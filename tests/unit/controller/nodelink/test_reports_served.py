@@ -1,7 +1,5 @@
 """Tests that each report becomes an event once, in order, and only after its blobs have arrived."""
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from typing import Any

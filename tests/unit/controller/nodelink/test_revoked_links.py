@@ -1,7 +1,5 @@
 """Tests revoking the certificates of connected nodes and relays, over mTLS."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from datetime import datetime, timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests the end of an agent's scheduled connection."""
 
-from __future__ import annotations
-
 from tests.support.clock import Clock
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.command_steps import AT_MOST_ONCE, PENDING, duration, issue_command, list_deliveries

@@ -1,7 +1,5 @@
 """Tests that an agent's secret encryption key is recorded with the certificate that endorses it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

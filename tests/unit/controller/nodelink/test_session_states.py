@@ -1,7 +1,5 @@
 """Tests the session state machine and the frames allowed in each state."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.nodelink.session_states import (

@@ -1,7 +1,5 @@
 """Tests that batching reports from all links into shared commits affects only their timing."""
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from pathlib import Path

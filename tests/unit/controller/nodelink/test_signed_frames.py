@@ -1,7 +1,5 @@
 """Tests that relayed frames take effect only if the agent signed them, and only in order."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

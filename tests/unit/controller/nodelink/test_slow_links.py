@@ -1,7 +1,5 @@
 """Tests real agents, a relay and a controller over high-latency and low-bandwidth links, using a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

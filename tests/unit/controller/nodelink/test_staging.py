@@ -1,7 +1,5 @@
 """Tests backlog verification (limits, hash chain, order, format and signature), and resuming interrupted replays."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the limit on fragments retained for a peer's next stream."""
 
-from __future__ import annotations
-
 from controller.nodelink.link import MAX_FRAME_BYTES
 from controller.nodelink.suspended_fragments import MAX_SUSPENDED_BYTES, SuspendedFragments
 from souverix.transport.fragments import Fragment

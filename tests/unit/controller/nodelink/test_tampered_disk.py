@@ -1,7 +1,5 @@
 """The controller detects a report that was removed from the backlog on an agent's disk."""
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from pathlib import Path

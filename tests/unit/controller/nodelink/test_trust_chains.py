@@ -1,7 +1,5 @@
 """Tests certificate rotations and validated chains in a node's history."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the distribution of trust bundles to many agents."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import MagicMock, Mock
 

@@ -1,7 +1,5 @@
 """Tests the inventory of a replica's own, CA and client certificates, and attention items for their expiry."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from datetime import timedelta

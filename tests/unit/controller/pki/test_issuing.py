@@ -1,7 +1,5 @@
 """Tests certificate issuance by a domain's CA."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from pathlib import Path
 

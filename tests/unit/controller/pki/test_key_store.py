@@ -1,7 +1,5 @@
 """Tests the key store's persistence, envelope encryption and precedence over configured files."""
 
-from __future__ import annotations
-
 import stat
 from datetime import timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that the configured root key and rotation chain are checked against the event log at startup."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 from pathlib import Path

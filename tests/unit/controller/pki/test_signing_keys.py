@@ -1,7 +1,5 @@
 """Tests that a replica switches to its next signing key when the event log contains the grant."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the PKCS#11 signing queue, and the proof of key possession that a new replica gets instead of the key."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

@@ -1,7 +1,5 @@
 """Keeps columns for a log, reads all of them, and checks their totals."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Random fleets: the records of nodes in a small tree of domains, and their views, composed one by one."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Random fleets whose nodes mostly report small changes, and trigger every column-based attention check."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from itertools import product
 from typing import Any

@@ -1,7 +1,5 @@
 """Random fleets of similar nodes, whose supply policies change and whose artifact verdicts expire."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from controller.fleet.state_view import timestamp

@@ -1,7 +1,5 @@
 """Tests that the read model is throttled only while it has no backlog."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import patch
 

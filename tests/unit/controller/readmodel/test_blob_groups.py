@@ -1,7 +1,5 @@
 """Tests that blob groups list the same references as reading every node."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Tests the contents and the size of the column checkpoint. `test_restored.py` compares restarts with a full replay."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 from typing import Any, get_type_hints

@@ -1,7 +1,5 @@
 """Tests the range, storage format and names derived from a column declaration."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

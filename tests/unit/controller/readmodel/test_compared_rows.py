@@ -1,7 +1,5 @@
 """Tests that equivalent nodes share one drift comparison, also under an enforced supply policy."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 from hypothesis import given

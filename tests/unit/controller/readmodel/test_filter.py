@@ -1,7 +1,5 @@
 """Tests that filters on columns match a naive interpreter on full twins."""
 
-from __future__ import annotations
-
 import functools
 import re
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Tests parsing of filter values. See `test_filter` for complete filters."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests row lookup by node ID."""
 
-from __future__ import annotations
-
 from controller.readmodel.ids import IdIndex
 
 

@@ -1,7 +1,5 @@
 """Conditions on values that nodes share."""
 
-from __future__ import annotations
-
 from controller.readmodel.columns import CachedPredicate, Interner
 
 

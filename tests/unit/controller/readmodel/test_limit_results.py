@@ -1,7 +1,5 @@
 """Tests that value limits cause a full read only when their results change, and that the rows stay exact."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Tests that incrementally updated columns always equal columns rebuilt from the log."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

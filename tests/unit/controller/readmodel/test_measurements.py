@@ -1,7 +1,5 @@
 """A report with only new measurements, or a new link state, gives the same row as reading the whole node."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Tests that checking a write against sampled nodes gives the same answer as reading every node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 from unittest.mock import patch

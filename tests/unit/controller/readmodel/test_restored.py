@@ -1,7 +1,5 @@
 """Tests that rows restored from the store match the replicated state, no matter when the process stopped."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import shutil

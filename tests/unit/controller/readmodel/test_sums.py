@@ -1,7 +1,5 @@
 """Tests that totals from the columns equal the sums over individual twins."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

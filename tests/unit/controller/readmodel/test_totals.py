@@ -1,7 +1,5 @@
 """Tests that cached totals of domain groups stay equal to the sums of their domains."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from typing import Any

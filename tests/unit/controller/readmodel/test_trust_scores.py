@@ -1,7 +1,5 @@
 """Each kind of evidence lowers the trust score, in the twin and in the columns alike."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 from typing import Any

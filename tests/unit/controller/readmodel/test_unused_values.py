@@ -1,7 +1,5 @@
 """The node columns drop the values that no node has, which renumbers the codes that their readers use."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Fills the archive of a replica, and reads what retention has kept."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.config.history import HistorySection

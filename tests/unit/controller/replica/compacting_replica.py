@@ -1,7 +1,5 @@
 """A replica whose log is compacted into small segments."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A second replica that copies only on demand."""
 
-from __future__ import annotations
-
 from controller.content.content_feed import ContentFeed
 from souverix.internal.v1.content_pb2 import GetAdditionsRequest, GetAdditionsResponse
 

@@ -1,7 +1,5 @@
 """The links of a controller that has no peers."""
 
-from __future__ import annotations
-
 from controller.auth.caller import Caller
 
 

@@ -1,7 +1,5 @@
 """Tests that compaction keeps the log store within its budget, and how far lagging readers can delay it."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """The restore contract on SQLite, whose backup API can replace a database under open connections."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from contextlib import closing

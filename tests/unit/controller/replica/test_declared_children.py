@@ -1,7 +1,5 @@
 """The conditions under which an existing domain gets a controller, including writes in the same commit."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any

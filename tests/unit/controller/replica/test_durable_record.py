@@ -1,7 +1,5 @@
 """Tests metadata records stored outside the event log."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 from controller.eventlog.errors import LogUnavailable

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from controller.replica.epoch_nonce import EpochNonce
 
 

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import create_genesis
 from federation.rules.root_key_rotation import genesis_message

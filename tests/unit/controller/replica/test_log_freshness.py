@@ -1,7 +1,5 @@
 """Tests how an idle leader and a former leader keep track of the event log."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock, Mock
 

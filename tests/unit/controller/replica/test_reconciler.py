@@ -1,7 +1,5 @@
 """Tests that the reconciler loop batches writes and isolates failing keys."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests when a restarted controller considers its own events recovered."""
 
-from __future__ import annotations
-
 from controller.replica.recovery import PARENT_TIMEOUT_S, StreamRecovery
 
 

@@ -1,7 +1,5 @@
 """Tests that a replica prunes old events from its archive, and that the pruned log stays readable."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Which errors restart a leader task."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 
@@ -37,7 +35,7 @@ async def test_a_task_is_also_restarted_if_the_error_comes_from_its_task_group()
 async def test_timeouts_work_in_a_task_that_restarts_after_its_task_group_failed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """In Python 3.11.2, the failed group leaves its parent task marked as cancelled, which breaks `asyncio.timeout`."""
+    """If the failed group left its parent task marked as cancelled, `asyncio.timeout` would raise `CancelledError`."""
     monkeypatch.setattr(retrying_commits, "KEY_RETRY_S", 0.01)
     child = mock.AsyncMock(side_effect=[signing_blocked_error(KEY_UNKNOWN), None])
 

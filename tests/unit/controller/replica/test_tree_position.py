@@ -1,7 +1,5 @@
 """Tests that editing the configuration cannot reparent a domain or disconnect a region."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path

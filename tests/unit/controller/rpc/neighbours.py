@@ -1,7 +1,5 @@
 """A root controller with RBAC, two sibling domains, and an administrator of one of them."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import AsyncIterator

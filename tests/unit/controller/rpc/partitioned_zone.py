@@ -1,7 +1,5 @@
 """A zone with RBAC that is partitioned from the root, and has one user for each role."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 from pathlib import Path

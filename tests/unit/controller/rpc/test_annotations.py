@@ -1,7 +1,5 @@
 """The API's annotations match the controller's behavior. `Auditor` checks the field annotations of writes."""
 
-from __future__ import annotations
-
 import json
 from datetime import timedelta
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests that autonomy flags restrict a disconnected controller in every RPC that has the restricted effect."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 from datetime import timedelta

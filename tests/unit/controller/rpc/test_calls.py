@@ -1,7 +1,5 @@
 """Tests behaviour common to all RPCs on a real server: caller identity, error statuses and auditing of rejections."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -43,7 +41,7 @@ class ScriptedService:
             raise self.raises
         return policy_pb2.GetPolicyResponse()
 
-    async def stream(self, request: Any, context: Any) -> AsyncGenerator[Any, None]:
+    async def stream(self, request: Any, context: Any) -> AsyncGenerator[Any]:
         self.open_streams += 1
         try:
             yield policy_pb2.GetPolicyResponse()
@@ -54,7 +52,7 @@ class ScriptedService:
         finally:
             self.open_streams -= 1
 
-    async def talk(self, requests: Any, context: Any) -> AsyncGenerator[Any, None]:
+    async def talk(self, requests: Any, context: Any) -> AsyncGenerator[Any]:
         async for _ in requests:
             yield policy_pb2.GetPolicyResponse()
 

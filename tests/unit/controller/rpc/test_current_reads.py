@@ -1,7 +1,5 @@
 """Tests reads that require current data when a domain's controller is unreachable."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator
 from datetime import datetime

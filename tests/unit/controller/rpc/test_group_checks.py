@@ -1,7 +1,5 @@
 """Joining a redundancy group needs the operator role in every domain that has a member."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any

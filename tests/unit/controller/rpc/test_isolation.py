@@ -1,7 +1,5 @@
 """Tests that errors, tokens, watches and the graph leak nothing about domains in which the caller has no role."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Every public method declares the properties that `--current` and the audit log rely on."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

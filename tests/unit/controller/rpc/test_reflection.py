@@ -1,7 +1,5 @@
 """Server reflection describes every symbol of the public API."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from importlib.resources import files
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests unknown enum values in write requests."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import grpc

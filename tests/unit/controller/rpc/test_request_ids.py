@@ -1,7 +1,5 @@
 """Tests that a request ID is bound to one method and request content."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import grpc

@@ -1,7 +1,5 @@
 """Tests validation of timestamps and durations in requests."""
 
-from __future__ import annotations
-
 import pytest
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message

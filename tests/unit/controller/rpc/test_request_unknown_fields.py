@@ -1,7 +1,5 @@
 """Tests the handling of request fields from a newer release."""
 
-from __future__ import annotations
-
 import grpc
 
 from controller.rpc.request_fields import reject_unknown_fields

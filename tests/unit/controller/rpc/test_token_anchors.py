@@ -1,7 +1,5 @@
 """Resume tokens at the other replicas of a controller."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import grpc

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from unittest.mock import AsyncMock, Mock, patch

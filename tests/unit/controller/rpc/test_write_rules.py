@@ -1,7 +1,5 @@
 """Tests that restoring a conflict value is subject to the same admission rules as a direct write."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import AsyncIterator
 from pathlib import Path

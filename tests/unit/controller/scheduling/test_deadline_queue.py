@@ -1,7 +1,5 @@
 """Tests that the deadline queue is ordered, has one entry per key, and stays bounded under churn."""
 
-from __future__ import annotations
-
 import random
 
 from controller.scheduling.deadline_queue import MAX_STALE_ENTRIES, DeadlineQueue

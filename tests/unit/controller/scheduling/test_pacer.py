@@ -1,7 +1,5 @@
 """Tests when the pacer starts batches."""
 
-from __future__ import annotations
-
 import asyncio
 
 from controller.scheduling.pacer import Pacer

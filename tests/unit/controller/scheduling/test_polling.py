@@ -1,7 +1,5 @@
 """Tests the shared poll of an idle controller."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """A sliced scan reaches every item, whatever happens while it runs."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

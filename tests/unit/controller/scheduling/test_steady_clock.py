@@ -1,7 +1,5 @@
 """Tests the expiry clock while the wall clock is temporarily wrong."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from controller.scheduling.steady_clock import TRUSTED_AFTER_MS, PacedClock, SteadyClock

@@ -1,7 +1,5 @@
 """Tests when the throttle lets a background pass start."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

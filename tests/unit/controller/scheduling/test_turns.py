@@ -1,7 +1,5 @@
 """Tests that a burst of tasks is spread over iterations of the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 
 from controller.scheduling.turns import Turns

@@ -1,7 +1,5 @@
 """Tests deduplication, delays, low-priority scans and retries in the work queue."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

@@ -1,7 +1,5 @@
 """Stores blobs at a controller of a tree, and writes events that name them."""
 
-from __future__ import annotations
-
 from controller.content.blobs import BlobStore
 from federation.events.aspects import DOMAIN_SPEC, INVENTORY
 from federation.events.identifiers import Key, Lane, Origin, StreamId

@@ -1,7 +1,5 @@
 """Tests that each child's usage of its sync limits is persisted."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.sync.child_budgets import FILE_NAME, ChildBudgets

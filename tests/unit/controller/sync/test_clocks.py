@@ -1,7 +1,5 @@
 """Tests that controllers follow the upstream clock, so that local clock skew is harmless while the link is up."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.scheduling.steady_clock import wall_clock_ms

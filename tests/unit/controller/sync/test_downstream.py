@@ -1,7 +1,5 @@
 """Tests a parent's downstream settings: which changes are batched, and the batch size."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

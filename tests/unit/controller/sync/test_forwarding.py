@@ -1,7 +1,5 @@
 """Tests write forwarding upstream, downstream and over two hops, including rejections and lost links."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

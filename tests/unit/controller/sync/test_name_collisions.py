@@ -2,8 +2,6 @@
 fix works.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import time

@@ -1,7 +1,5 @@
 """A child learns the addresses of its parent's replicas."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests status and command warnings for a region that syncs every 15 minutes and has a child zone."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import AsyncIterator
 from pathlib import Path

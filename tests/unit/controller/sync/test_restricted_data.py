@@ -1,7 +1,5 @@
 """Tests that a zone's restricted data never reaches its parent, even on request."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

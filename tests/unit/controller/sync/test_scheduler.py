@@ -1,7 +1,5 @@
 """Tests that an idle child costs its parent only heartbeats, and is still timed out promptly."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Tests that the sync service limits replay slots and releases slots, RPCs and tasks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator

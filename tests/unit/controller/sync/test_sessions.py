@@ -1,7 +1,5 @@
 """Tests starting, resuming, rejecting and closing sync sessions over real sockets."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

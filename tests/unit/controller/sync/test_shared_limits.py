@@ -1,7 +1,5 @@
 """Tests the limits that all sync sessions share, and that one child cannot exhaust them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

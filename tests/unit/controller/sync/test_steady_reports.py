@@ -1,7 +1,5 @@
 """Tests the link status of a zone that always has reports waiting for the next batch."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator

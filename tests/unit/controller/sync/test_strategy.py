@@ -1,7 +1,5 @@
 """The effective sync mode of a controller whose first sync is manual."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

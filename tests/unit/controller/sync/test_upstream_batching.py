@@ -1,10 +1,8 @@
 """Tests that busy links batch routine events, while urgent events cross two levels without any time passing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -22,7 +20,6 @@ from tools.lab.waiting import until
 
 pytestmark = pytest.mark.federation
 
-T = TypeVar("T")
 
 ROLLOUT_KEY = DomainRollout("zone", "global", "policies/app").key_in("zone")
 
@@ -34,7 +31,7 @@ async def issue(controller: Controller, node: str = "zone", **fields: Any) -> Ke
     return Key(node, reply.command.name, COMMAND)
 
 
-async def immediately(tree: ControllerTree, call: Awaitable[T]) -> T:
+async def immediately[T](tree: ControllerTree, call: Awaitable[T]) -> T:
     """Runs `call` and everything that it causes, without advancing the clock."""
     task = asyncio.ensure_future(call)
     await tree["global"].idle()

@@ -1,7 +1,5 @@
 """Telemetry that records everything, for tests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 from souverix.telemetry.context import new_trace

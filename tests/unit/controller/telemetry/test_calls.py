@@ -1,7 +1,5 @@
 """Tests RPC metrics and spans."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import grpc

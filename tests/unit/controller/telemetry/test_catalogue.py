@@ -1,7 +1,5 @@
 """Tests the metric catalogue."""
 
-from __future__ import annotations
-
 import re
 
 from controller.telemetry import catalogue

@@ -1,7 +1,5 @@
 """Tests the trace spans of command delivery."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.fleet.commands.delivery import DeliveryTarget

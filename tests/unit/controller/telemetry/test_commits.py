@@ -1,7 +1,5 @@
 """Tests the trace spans of commits."""
 
-from __future__ import annotations
-
 from controller.telemetry.commits import MAX_LINKS, CommitTelemetry
 from souverix.telemetry.context import new_trace
 from souverix.telemetry.port import NOOP_TELEMETRY

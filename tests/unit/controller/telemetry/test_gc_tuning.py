@@ -1,7 +1,5 @@
 """Tests garbage collector tuning under commit load."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

@@ -1,7 +1,5 @@
 """Tests the window of the event loop lag metric."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

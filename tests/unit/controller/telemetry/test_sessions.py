@@ -1,7 +1,5 @@
 """Tests the trace spans of sync sessions."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

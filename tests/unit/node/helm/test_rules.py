@@ -1,7 +1,5 @@
 """Edge cases of the `helm` updater's rules. tests/release/helm checks the rules against a real cluster."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

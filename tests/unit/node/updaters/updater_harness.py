@@ -1,7 +1,5 @@
 """Calls the shipped updaters as the agent does, and interrupts them."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

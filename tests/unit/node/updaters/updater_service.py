@@ -1,7 +1,5 @@
 """Runs the real updater service with one component, and sets its targets as an agent would."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Components for the `files` updater, with version 1 preinstalled."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import tarfile

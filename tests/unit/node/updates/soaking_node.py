@@ -1,7 +1,5 @@
 """A node whose components change and soak, with the real updater `files` and a clock that the test advances."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A node whose component has configuration files from templates."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The hook learns that a drain has ended, wherever the updater service was interrupted."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from itertools import groupby

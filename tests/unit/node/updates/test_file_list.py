@@ -1,7 +1,5 @@
 """Integrity checks of a release's files."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from pathlib import Path

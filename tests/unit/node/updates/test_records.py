@@ -1,7 +1,5 @@
 """Compatibility of the files shared by different versions of the agent and the updater service."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

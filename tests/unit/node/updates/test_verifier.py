@@ -1,7 +1,5 @@
 """Release verification against pinned signers, and the resulting verification grade."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Pinned signers, and requests to a node's release verifier."""
 
-from __future__ import annotations
-
 import base64
 from typing import Any
 

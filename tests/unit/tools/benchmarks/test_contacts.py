@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from tools.benchmarks.contacts import Contact, summarize
 
 MISSED = Contact(0, None)

@@ -1,7 +1,5 @@
 """The growth benchmark's command line and report."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The chaos checker accepts a correct history, and finds each kind of violation in it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

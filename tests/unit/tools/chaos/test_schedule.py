@@ -1,7 +1,5 @@
 """The fault schedule of a chaos run."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 from tools.chaos.history import FaultKind

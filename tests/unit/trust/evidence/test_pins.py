@@ -1,7 +1,5 @@
 """Signer pins and the signed rotations that update them."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import pytest

@@ -1,7 +1,5 @@
 """A simulated zone that signs its nodes' events without merging them, so that one process can run a million nodes."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable, Mapping
 

@@ -1,7 +1,5 @@
 """Loads pages of a real console in the background, as an operator who watches the fleet would."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

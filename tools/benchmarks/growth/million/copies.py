@@ -3,8 +3,6 @@
 The copies are not in the event log, so they disappear if the root rebuilds its store.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

@@ -3,8 +3,6 @@
 `--figures` selects what to measure. "Measure a million nodes" in docs/develop/testing.md defines each figure.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """A real root whose children are simulated zones."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import shutil
@@ -10,7 +8,6 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import TypeVar
 
 import grpc
 
@@ -25,8 +22,6 @@ from tools.benchmarks.reports import ROOT
 from tools.benchmarks.resident import resident_mib
 from tools.lab.layout import DomainPlan
 from tools.lab.processes import RunningProcess
-
-Z = TypeVar("Z", bound=BulkZone)
 
 #: etcd keeps its default quota. Souverix leaves the compaction of an external etcd to its operator.
 ETCD_STORAGE_OPTIONS = ("--auto-compaction-mode=periodic", "--auto-compaction-retention=5m")
@@ -48,7 +43,7 @@ POLL_S = 0.05
 PROGRESS_INTERVAL_S = 30.0
 
 
-class Fleet(ZoneGroup[Z]):
+class Fleet[Z: BulkZone](ZoneGroup[Z]):
     """Controls the root and its zones. Node `n` belongs to zone `n % len(zones)`. All methods block."""
 
     def __init__(self, deployment: Deployment, zones: Sequence[Z], loop: asyncio.AbstractEventLoop) -> None:
@@ -169,7 +164,7 @@ class Fleet(ZoneGroup[Z]):
 
 
 @contextmanager
-def start_fleet(zone_type: type[Z], zones: int) -> Iterator[Fleet[Z]]:
+def start_fleet[Z: BulkZone](zone_type: type[Z], zones: int) -> Iterator[Fleet[Z]]:
     """Runs a root that has the fleet's policies, and connected zones without nodes. The standby is not started."""
     plans = [DomainPlan(f"z{number:04}", ROOT, replicas=0) for number in range(zones)]
     root = DomainPlan(ROOT, kind="global", level="global", replicas=2)

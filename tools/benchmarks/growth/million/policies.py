@@ -1,7 +1,5 @@
 """The fleet's policies. A value limit and an enforced supply policy both add work for every node."""
 
-from __future__ import annotations
-
 import hashlib
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey

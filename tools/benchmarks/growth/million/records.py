@@ -1,7 +1,5 @@
 """Generates node records quickly, by filling in templates of the load generator's nodes."""
 
-from __future__ import annotations
-
 import random
 import time
 from functools import cache

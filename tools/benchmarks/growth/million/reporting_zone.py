@@ -1,7 +1,5 @@
 """A simulated zone in which the controller's own report handling decides what goes upstream."""
 
-from __future__ import annotations
-
 from controller.fleet.state_view import StateView
 from controller.nodelink.budgets import BudgetAccount, NodeBudgets
 from controller.nodelink.report_events import Reporter, draft_reports, sanitize_report

@@ -4,8 +4,6 @@ A tenth of the nodes form the first wave, and a fifth may be unavailable at once
 until the root lists every node as updated and has finished its background work. Idle usage is subtracted.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ The script commits what the node link commits for a real agent that stores a con
 report, in batches of the same size and frequency. The controller's own rollout engine writes everything else.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from itertools import islice

@@ -4,8 +4,6 @@ Times are wall-clock times, unless their names say otherwise. The part fails if 
 loses the lease, or if a console page fails. See "Measure a million nodes" in docs/develop/testing.md.
 """
 
-from __future__ import annotations
-
 import time
 from functools import partial
 

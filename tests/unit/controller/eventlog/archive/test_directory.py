@@ -1,7 +1,5 @@
 """Tests that the archive directory lists only complete segments of its own log."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests encoding and integrity checks of archive segments."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from controller.eventlog.etcd.connection import require_safe_version

@@ -1,7 +1,5 @@
 """Tests the classification of etcd RPC failures."""
 
-from __future__ import annotations
-
 import pytest
 from grpc import StatusCode
 from grpc.aio import AioRpcError, Metadata

@@ -1,7 +1,5 @@
 """Tests expired auth tokens and late replies. `tests/process/test_etcd_lease.py` covers the keep-alive RPC."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from concurrent.futures import Future

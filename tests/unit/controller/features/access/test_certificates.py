@@ -1,7 +1,5 @@
 """Tests that a replica reloads changed certificate files and ignores invalid ones."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Whose commands are named when a role binding loses a member."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.features.access.api import _may_include

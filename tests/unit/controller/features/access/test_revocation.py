@@ -1,7 +1,5 @@
 """Tests RevocationService, and the revocation of decommissioned nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests that a file initializes the domain's CA record, after which the event log takes precedence."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Imports advisories into a controller, and queries its vulnerabilities and attention items."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from souverix.v1 import artifact_pb2, attention_pb2

@@ -1,7 +1,5 @@
 """Tests that a webhook receiver is notified of each change once, despite restarts and failures."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

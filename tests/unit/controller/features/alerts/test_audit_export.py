@@ -1,7 +1,5 @@
 """Audit entries as syslog messages."""
 
-from __future__ import annotations
-
 import json
 
 from controller.features.alerts.audit_export import encode_audit_entry

@@ -1,7 +1,5 @@
 """Tests that an export failure does not crash the controller."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

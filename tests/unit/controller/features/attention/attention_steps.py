@@ -1,7 +1,5 @@
 """Causes node problems, and reads and marks the resulting attention items."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests AttentionService: raising, ordering, marking, watching and resolving items."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from datetime import timedelta

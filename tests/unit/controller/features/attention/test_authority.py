@@ -1,7 +1,5 @@
 """Tests attention items for open conflicts, conflicting authority records, stuck transfers and late writes."""
 
-from __future__ import annotations
-
 from controller.features.attention.checks.conflicts import (
     AUTHORITY_MISMATCH,
     AUTHORITY_TRANSFER_PENDING,

@@ -1,7 +1,5 @@
 """Tests attention items for scheduled backups."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.features.attention.probes.storage import BACKUP_OVERDUE, check_backups

@@ -1,7 +1,5 @@
 """Tests attention items for expiring certificates and failed renewals."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 import pytest

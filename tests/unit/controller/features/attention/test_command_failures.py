@@ -1,7 +1,5 @@
 """Tests that the command failure tracker can skip deliveries without changing its result."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

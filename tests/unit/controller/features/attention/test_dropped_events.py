@@ -1,7 +1,5 @@
 """Several controllers report the same loss, and the queue shows it once."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -2,8 +2,6 @@
 marks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Tests attention items for low disk space and etcd quota."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.eventlog.port import StoreUsage

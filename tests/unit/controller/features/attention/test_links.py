@@ -1,7 +1,5 @@
 """Tests attention items for controller links, clock skew, sync debt, blocked event streams and backlogs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a mark applies to one occurrence of an item, at its original severity and size, until it is withdrawn."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests when each node check raises and resolves a condition, and which start time it reports."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests attention items for commands that did not succeed."""
 
-from __future__ import annotations
-
 from controller.features.attention.conditions import CheckResult
 from controller.features.attention.sources import SourceEvaluator
 from controller.fleet.attention.rules import AttentionLimits, Severity

@@ -1,7 +1,5 @@
 """Tests that packed conditions produce the same items as one object per condition."""
 
-from __future__ import annotations
-
 import random
 import tracemalloc
 

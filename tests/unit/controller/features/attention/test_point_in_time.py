@@ -1,7 +1,5 @@
 """Tests point-in-time views of the attention queue."""
 
-from __future__ import annotations
-
 import time
 
 import grpc

@@ -1,7 +1,5 @@
 """Tests that commits raise and resolve attention items for policies."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

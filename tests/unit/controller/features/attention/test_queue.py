@@ -1,7 +1,5 @@
 """Tests grouping and resolution of attention items, independent of update order and repetition."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

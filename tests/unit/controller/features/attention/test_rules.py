@@ -1,7 +1,5 @@
 """Tests attention item scoring: individual factors, the documented examples and domain weights."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.features.attention.catalogue import KINDS, find_declarations

@@ -1,7 +1,5 @@
 """Tests that vectorized screening produces the same items as checking each node individually."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Tests AttestationService, and attestation in twins, lists, history, attention items and quarantine release."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Calls write methods and checks their audit entries and field annotations."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from google.protobuf.message_factory import GetMessageClass

@@ -4,8 +4,6 @@ outcome.
 See docs/security/audit.md. Decisions triggered by machines are tested with the components that make them.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path

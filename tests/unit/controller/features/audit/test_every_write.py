@@ -1,7 +1,5 @@
 """Tests that every write RPC is audited with principal, action, resource, changes, reason and origin."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from datetime import timedelta

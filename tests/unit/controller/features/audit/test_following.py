@@ -1,7 +1,5 @@
 """The audit watch delivers every stream in order and without holes, wherever the client disconnects."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Tests typical audit queries, and the data that the audit log must not expose."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A replica with a log, blobs and payloads to back up."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import AsyncIterator
 from pathlib import Path

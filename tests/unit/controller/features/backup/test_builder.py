@@ -1,7 +1,5 @@
 """Tests the contents of a backup."""
 
-from __future__ import annotations
-
 import io
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests restore drills, which run on the backup disk."""
 
-from __future__ import annotations
-
 import io
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests retention and failure handling of scheduled backups."""
 
-from __future__ import annotations
-
 import asyncio
 import stat
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Two controllers that may both write the same policy."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

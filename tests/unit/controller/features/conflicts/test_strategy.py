@@ -1,7 +1,5 @@
 """Tests setting a domain's conflict strategy, and its effect."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path

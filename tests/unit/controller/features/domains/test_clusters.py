@@ -1,7 +1,5 @@
 """Tests aggregates over cluster members and filtered nodes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

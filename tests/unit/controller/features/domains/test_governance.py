@@ -1,7 +1,5 @@
 """Tests changing autonomy and sync strategy on live links, and reporting of configuration mismatches."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import AsyncIterator
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Tests queries of a domain's sync lag history."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path

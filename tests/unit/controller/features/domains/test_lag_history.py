@@ -1,7 +1,5 @@
 """Tests the sync lag history files, which store one point per minute for 30 days."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from tempfile import TemporaryDirectory

@@ -1,7 +1,5 @@
 """Tests the measurement of each peer's sync lag and pending events."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests the recorded counts and baselines of drifting and absent nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

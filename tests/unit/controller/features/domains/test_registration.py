@@ -1,7 +1,5 @@
 """Tests that RegisterChild is idempotent, and that a retry never takes over a child or undoes a later change."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import timedelta

@@ -2,8 +2,6 @@
 rejected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import shutil

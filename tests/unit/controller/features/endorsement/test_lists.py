@@ -1,7 +1,5 @@
 """Tests endorsement key lists, TPM manufacturers and the hardware key requirement through `souverixctl`."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib

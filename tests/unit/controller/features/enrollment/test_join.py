@@ -1,7 +1,5 @@
 """Tests enrollment and certificate recovery over TLS for machines without a valid certificate."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

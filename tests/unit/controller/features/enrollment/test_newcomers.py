@@ -1,7 +1,5 @@
 """Tests join tokens for controllers, users and multiple machines over TLS."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field, replace

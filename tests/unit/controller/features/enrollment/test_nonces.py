@@ -1,7 +1,5 @@
 """Tests that a nonce is valid once, for one minute, and only at its issuer."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.features.enrollment import attempts

@@ -1,7 +1,5 @@
 """Tests that a relay with the sample configuration either gets a relay certificate or leaves its token unused."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

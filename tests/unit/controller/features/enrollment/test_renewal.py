@@ -1,7 +1,5 @@
 """Tests certificate renewal over TLS: authorization, timing and installation."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Tests wipe orders and their confirmation over TLS."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Machines with simulated TPMs, which a test drives call by call against a running controller."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

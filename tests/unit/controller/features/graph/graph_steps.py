@@ -1,7 +1,5 @@
 """Builds a small fleet, and relationships within it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE

@@ -1,7 +1,5 @@
 """Graphs for tests, made of pairs of letters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from controller.fleet.graph.vertices import Edge, EdgeType

@@ -1,7 +1,5 @@
 """Hypothesis strategies for small graphs."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 from tests.unit.controller.features.graph.graphs import edge

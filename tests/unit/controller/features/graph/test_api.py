@@ -1,7 +1,5 @@
 """Tests writes of declared edges, which belong to the nearest domain that contains both endpoints."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

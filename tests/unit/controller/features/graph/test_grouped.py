@@ -1,7 +1,5 @@
 """Tests that the grouped graph is consistent with the per-node graph."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 from typing import Any

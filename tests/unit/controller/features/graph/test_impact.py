@@ -1,7 +1,5 @@
 """Tests impact analysis. Dependents of a failed vertex are affected, and are lost if they have no alternative path."""
 
-from __future__ import annotations
-
 from hypothesis import given
 
 from controller.features.graph.traversal import AffectedVertex, find_affected

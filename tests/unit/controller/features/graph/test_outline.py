@@ -1,7 +1,5 @@
 """Tests which of a thousand zones an outline shows."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from controller.features.graph.outline import MAX_ENTRIES, Outline, OutlineChoices

@@ -1,7 +1,5 @@
 """Tests fleet graph queries: neighbourhoods, edge health and failure impact."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

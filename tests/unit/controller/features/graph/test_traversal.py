@@ -1,7 +1,5 @@
 """Tests that neighbourhood traversal is deterministic, bounded and equal to a naive search, even with cycles."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

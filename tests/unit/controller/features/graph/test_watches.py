@@ -1,7 +1,5 @@
 """Tests the initial state, updates and resumption of fleet graph watches."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

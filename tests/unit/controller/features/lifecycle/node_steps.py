@@ -1,7 +1,5 @@
 """Drafts the events of a node: its creation, its link, its reports and its moves."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

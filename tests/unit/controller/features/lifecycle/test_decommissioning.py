@@ -1,7 +1,5 @@
 """Tests the automatic and manual steps of the decommissioning checklist."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that only nodes that violate their domain's rules for too long are quarantined."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

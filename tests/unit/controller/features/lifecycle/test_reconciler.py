@@ -1,7 +1,5 @@
 """Tests automatic lifecycle transitions: batching, debouncing, failover and precedence of operator decisions."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

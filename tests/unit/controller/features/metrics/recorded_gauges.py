@@ -1,7 +1,5 @@
 """The gauges of a running controller, as a test reads them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """Tests the gauge metrics of a running replica."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The tree in which a zone moves."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

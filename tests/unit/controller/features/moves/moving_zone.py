@@ -1,7 +1,5 @@
 """A zone that moves from region a to region b, with real controllers and sessions."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests how long writes from a moved zone's former parent are copied to the successor domain."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import grpc

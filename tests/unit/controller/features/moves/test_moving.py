@@ -1,7 +1,5 @@
 """Tests moving a zone from region a to region b, with real controllers and sync sessions."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

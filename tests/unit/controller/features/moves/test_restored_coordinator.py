@@ -1,7 +1,5 @@
 """A restored coordinator acts on a former parent's writes once it can verify them, and no earlier."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from unittest import mock

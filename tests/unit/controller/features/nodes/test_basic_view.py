@@ -1,7 +1,5 @@
 """Tests that the BASIC view, built from the read model's columns, is consistent with the full view."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from copy import deepcopy
 from typing import Any

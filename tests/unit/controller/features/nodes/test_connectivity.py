@@ -1,7 +1,5 @@
 """Tests connectivity history, and the mode of nodes whose controller is unreachable."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

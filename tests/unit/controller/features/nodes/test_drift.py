@@ -1,7 +1,5 @@
 """Tests drift in reads, lists, watches and summaries, and drift waivers."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests the phases and events derived from reported updates, and multi-node event lists."""
 
-from __future__ import annotations
-
 from operator import methodcaller
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Tests explanations of where a node's field values come from."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import grpc

@@ -1,7 +1,5 @@
 """Tests node event history and point-in-time views."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests lifecycle RPCs: validation, recorded transitions and maintenance expiry."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A node watch notices every change of reachability, even across a reconnect."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

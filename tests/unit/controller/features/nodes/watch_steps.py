@@ -1,7 +1,5 @@
 """Reads a node watch up to its first bookmark."""
 
-from __future__ import annotations
-
 from souverix.v1 import node_pb2
 from tests.unit.controller.harness import Controller
 

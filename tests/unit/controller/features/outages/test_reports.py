@@ -1,7 +1,5 @@
 """Tests a zone's outage reports at both ends of its link and further upstream."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import AsyncIterator

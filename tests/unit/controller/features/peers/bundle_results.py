@@ -1,7 +1,5 @@
 """Reads the result of an export or an import."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from souverix.v1 import controller_pb2

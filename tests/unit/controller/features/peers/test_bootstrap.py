@@ -1,7 +1,5 @@
 """Tests that a controller writes its initial records once, and not again after a restart."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests auditing of bundle export and import RPCs, including interrupted imports."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that events dropped by fork repair produce an audit entry and an attention item."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The event log API: its redaction contract, limits, tokens and input checks."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Iterator
 from contextlib import aclosing

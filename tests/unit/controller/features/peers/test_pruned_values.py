@@ -1,7 +1,5 @@
 """Tests that controllers agree after a revocation has voided the successor of a value that one of them has pruned."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests the RPCs that publish and show root key rotations."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the RPCs that revoke event streams, grant signing keys and decide on unapplied batches."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

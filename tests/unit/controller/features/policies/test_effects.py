@@ -1,7 +1,5 @@
 """Tests that a policy preview lists exactly the values that the write changes."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator
 from pathlib import Path

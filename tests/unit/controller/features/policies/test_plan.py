@@ -1,7 +1,5 @@
 """A plan shows the waves of a policy edit, what would stop its rollout, and what may go wrong on the nodes."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests configuration previews, their access control, and drift in reported files."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

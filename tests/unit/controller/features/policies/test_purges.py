@@ -1,7 +1,5 @@
 """Tests that removing a declaration cannot reactivate an old purge and delete a later installation's data."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The revisions of a policy in the API: history, status, validation, release digests and retained releases."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

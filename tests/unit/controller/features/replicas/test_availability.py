@@ -1,7 +1,5 @@
 """The fault tolerance of an external etcd is either correct or unknown."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.eventlog.etcd.connection import EndpointHealth

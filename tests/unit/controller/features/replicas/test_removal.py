@@ -1,7 +1,5 @@
 """A failed replica removal tells the client whether it may have taken effect."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock, Mock
 
 import pytest

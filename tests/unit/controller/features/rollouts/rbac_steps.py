@@ -1,7 +1,5 @@
 """A controller with RBAC and rollouts: a region with a zone, a second region, and users with roles in each."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Starts rollouts at a controller, and simulates its nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 from functools import partial

@@ -1,7 +1,5 @@
 """An approval needs a second user, and covers the revision and its strategy."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

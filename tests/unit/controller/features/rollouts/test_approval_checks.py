@@ -1,7 +1,5 @@
 """Under an approval requirement, only an approved revision or job changes software."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

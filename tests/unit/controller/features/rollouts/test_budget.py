@@ -1,7 +1,5 @@
 """Tests that a rollout's disruption budget is never exceeded, despite unreliable links and restored logs."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import replace

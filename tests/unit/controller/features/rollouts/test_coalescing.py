@@ -1,7 +1,5 @@
 """Tests which changes to a rollout record may wait."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A rollout waits until each node may be changed."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator
 from functools import partial

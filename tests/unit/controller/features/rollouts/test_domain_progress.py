@@ -1,7 +1,5 @@
 """A rollout's progress by domain is bounded, and names its exceptions."""
 
-from __future__ import annotations
-
 from controller.features.rollouts.counts import Counts
 from controller.features.rollouts.domain_progress import group_progress
 from souverix.v1.rollout_pb2 import RolloutProgress

@@ -1,7 +1,5 @@
 """Tests that overriding a freeze requires a role in its domain, unless the freeze allows local emergencies."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

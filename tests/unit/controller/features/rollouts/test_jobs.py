@@ -1,7 +1,5 @@
 """A job runs a command once on each node, within a budget and until a deadline."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from datetime import timedelta
 from functools import partial

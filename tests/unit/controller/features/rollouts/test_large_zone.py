@@ -1,7 +1,5 @@
 """Tests that a rollout does not treat a dead node as successful while a large zone still shows it as LIVE."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 from pathlib import Path

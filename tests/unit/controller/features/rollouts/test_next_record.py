@@ -1,7 +1,5 @@
 """A root and its zones exchange slots, counts and failures through their records."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

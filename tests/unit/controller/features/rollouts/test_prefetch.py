@@ -1,7 +1,5 @@
 """Releases are prefetched ahead of their wave and window."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from unittest.mock import patch

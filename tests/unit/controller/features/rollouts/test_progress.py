@@ -1,7 +1,5 @@
 """The next wave opens only when there is evidence that the target works."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A rollout updates nodes wave by wave, within its budget, and stops when too many updates fail."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The status of a rollout explains each domain and node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Counts the work that a rollout in child zones causes at the root."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Tests that a zone sees only its own nodes in an upstream rollout, and that rollout lists are complete."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

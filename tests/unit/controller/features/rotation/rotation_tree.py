@@ -1,7 +1,5 @@
 """Three in-process controllers with mTLS, which reload their files and keys without delay."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Mapping

@@ -1,7 +1,5 @@
 """Tests the less common CA rotation procedures in docs/security/certificates.md."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from asyncio import to_thread

@@ -1,7 +1,5 @@
 """Tests that, after any sequence of rotation steps, a domain has a CA and withdrawn CAs stay withdrawn."""
 
-from __future__ import annotations
-
 import contextlib
 from datetime import UTC, datetime
 

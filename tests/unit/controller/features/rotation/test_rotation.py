@@ -1,7 +1,5 @@
 """Tests intermediate and root CA rotation on three running controllers, without changing their configured files."""
 
-from __future__ import annotations
-
 from asyncio import to_thread
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Tests the limits on compromised and withdrawn CAs, and the reporting of clients that still use their certificates."""
 
-from __future__ import annotations
-
 from asyncio import to_thread
 from collections.abc import AsyncIterator
 from pathlib import Path

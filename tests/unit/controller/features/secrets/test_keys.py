@@ -1,7 +1,5 @@
 """Tests the distribution of secret encryption keys as the domain tree changes."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import AsyncIterator
 from contextlib import closing, suppress

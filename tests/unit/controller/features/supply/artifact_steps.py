@@ -1,7 +1,5 @@
 """Artifacts and SBOMs for tests: trusted signers, declarations and uploads."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Signers for a test supply chain, with generated keys and certificates. Envelopes use real signing libraries."""
 
-from __future__ import annotations
-
 import datetime
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Tests the supply policy's admission gate, and the reporting of nodes that run unverified software."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import time

@@ -1,7 +1,5 @@
 """Tests creating, verifying and listing artifacts over gRPC, including missing and invalid evidence."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

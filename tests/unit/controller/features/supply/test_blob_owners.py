@@ -1,7 +1,5 @@
 """Tests that a blob belongs to the domains that uploaded it, and that knowing its digest grants no access."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests evidence in the formats that common signing tools produce."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

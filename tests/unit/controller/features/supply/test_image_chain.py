@@ -1,7 +1,5 @@
 """Tests that an image is VERIFIED only if its manifests, image IDs and layers match the signed digest."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

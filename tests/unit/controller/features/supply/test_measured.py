@@ -1,7 +1,5 @@
 """Tests that drift, verification, attention items and rollouts use each component's measured digest."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that mutated evidence is either parsed or cleanly rejected, and is never verified."""
 
-from __future__ import annotations
-
 import base64
 import json
 import random

@@ -1,7 +1,5 @@
 """Tests payload uploads, resumption, downloads and access control over gRPC."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that controllers forward pin rotations and check release statements against their artifacts."""
 
-from __future__ import annotations
-
 import grpc
 import pytest
 

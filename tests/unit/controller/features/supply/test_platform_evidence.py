@@ -1,7 +1,5 @@
 """Tests per-platform evidence, envelopes stored as blobs, and certificate chain ordering."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that a version permanently identifies one release, resolved in the domain that declares the version."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The signed content of one version is not VERIFIED as another."""
 
-from __future__ import annotations
-
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 

@@ -1,7 +1,5 @@
 """Tests routing of tunnels to children, and which child may attach."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Drives one node's assignment through an in-memory controller, without a rollout engine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests which node reports prove that an update has succeeded."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.fleet.assignment.evidence import REACTION_MS, observe

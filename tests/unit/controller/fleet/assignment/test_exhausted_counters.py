@@ -1,7 +1,5 @@
 """Rollouts can be resumed and retried after a thief has set their counters to the maximum."""
 
-from __future__ import annotations
-
 from controller.fleet.assignment.record import LAST_GENERATION, is_job_step_retried
 from controller.fleet.assignment.stepping import StartResult
 from controller.fleet.revisions import decisions

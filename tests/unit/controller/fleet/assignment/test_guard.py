@@ -1,7 +1,5 @@
 """Components that are withheld from a delivery."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.features.policies.risks import NodeUpdate

@@ -1,7 +1,5 @@
 """New, retagged and moved nodes get stable revisions without a slot."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A node tests a revision only if it gets the whole difference from the stable revision."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.fleet.assignment.record import find_step

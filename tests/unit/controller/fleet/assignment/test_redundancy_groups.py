@@ -1,7 +1,5 @@
 """A change waits for the partners that cannot take over the working components that it touches."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.fleet.assignment.redundancy_groups import Member, MemberFacts, Touched, find_unavailability

@@ -1,7 +1,5 @@
 """Which components are held after a controller has lost writes, and what ends the hold."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

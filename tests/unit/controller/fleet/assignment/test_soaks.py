@@ -1,7 +1,5 @@
 """Which changes wait for a soak, and which interrupt it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests revision selection, slot usage and delivery for a node's steps."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.fleet.assignment.desired_state import DesiredStates

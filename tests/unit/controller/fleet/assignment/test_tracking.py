@@ -1,7 +1,5 @@
 """How reports, other declarations and time advance a step."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.fleet.assignment.record import serialize_outline

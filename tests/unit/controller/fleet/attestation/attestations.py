@@ -1,7 +1,5 @@
 """Builds attestation statements, policies and records."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from controller.fleet.attestation.policy import EffectiveAttestationPolicy

@@ -1,7 +1,5 @@
 """Tests which measurements may change before, during and after an update."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import pytest

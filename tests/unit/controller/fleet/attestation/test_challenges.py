@@ -1,7 +1,5 @@
 """Tests that challenges are single-use, expire, are limited in number and are bound to one link."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests merging of inherited attestation policies. A subdomain can only add requirements."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests when attestation results are recorded: every change, and successes periodically."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the size limits, structure and signature of attestation statements."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 
@@ -146,7 +144,7 @@ def test_mutated_statement_never_verifies_with_different_content() -> None:
         raw[rng.randrange(len(raw))] ^= 1 << rng.randrange(8)
         try:
             statement = verify_statement(Statement.FromString(bytes(raw)), SPEAKER, VERIFIER)
-        except (DecodeError, StatementRejected):
+        except DecodeError, StatementRejected:
             rejection += 1
             continue
         # Protobuf may ignore the flipped bit.

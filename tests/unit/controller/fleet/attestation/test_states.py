@@ -1,7 +1,5 @@
 """Tests the attestation state machine."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the appraisal of every combination of expected and measured register values."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

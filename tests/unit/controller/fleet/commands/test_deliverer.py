@@ -1,7 +1,5 @@
 """Tests when the deliverer records, sends and defers commands."""
 
-from __future__ import annotations
-
 import uuid
 from dataclasses import replace
 from typing import Any

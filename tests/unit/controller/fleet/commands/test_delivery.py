@@ -1,7 +1,5 @@
 """Tests every state and trigger of the delivery state machine."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

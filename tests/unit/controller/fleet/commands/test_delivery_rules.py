@@ -1,7 +1,5 @@
 """Runs the deliverer against a model of one agent, and compares the recorded states with what really ran."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from dataclasses import dataclass, field
 

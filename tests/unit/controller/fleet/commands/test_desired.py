@@ -1,7 +1,5 @@
 """Tests the messages that deliver a node's effective desired state."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from controller.fleet.assignment.desired_state import DesiredStates, MaintainedState

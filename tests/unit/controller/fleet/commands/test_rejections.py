@@ -1,7 +1,5 @@
 """Which revocations and key resets reject a queued command, and which cancellations cover a node."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any

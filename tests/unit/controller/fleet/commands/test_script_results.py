@@ -1,7 +1,5 @@
 """Script requests, results and catalogues are untrusted input."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Tests command target resolution and the records that a command creates."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.fleet.commands.issuing import MAX_COMMAND_BYTES, build_command_records, derive_command_id

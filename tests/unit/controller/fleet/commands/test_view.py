@@ -1,7 +1,5 @@
 """Tests cancellation details and etags in the API view of a command."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.fleet.commands.delivery import Delivery, DeliveryState, DeliveryTarget

@@ -1,7 +1,5 @@
 """Tests that the delivery window limits in-flight commands without starving any or changing outcomes."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Tests time-based connectivity evidence for a single row. See `test_table` for complete scenarios."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import fields
 

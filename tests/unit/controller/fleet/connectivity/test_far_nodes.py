@@ -1,7 +1,5 @@
 """The modes of nodes with long round trips."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.fleet.connectivity.due import CONNECT_ROUND_TRIPS, MAX_CONNECT_S

@@ -1,7 +1,5 @@
 """Tests the history of periods in which a link was in sync."""
 
-from __future__ import annotations
-
 from controller.fleet.connectivity.peer_links import MAX_SPANS, InSyncPeriod, append_period, known_until_s
 
 

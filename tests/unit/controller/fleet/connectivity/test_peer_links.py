@@ -1,7 +1,5 @@
 """Tests the state machine, hysteresis and rate limit of links between controllers."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

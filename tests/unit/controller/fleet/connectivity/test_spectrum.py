@@ -1,7 +1,5 @@
 """Tests every mode and kind of evidence in the connectivity state machine."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.fleet.connectivity.spectrum import TRANSITIONS, LinkEvidence, Mode

@@ -1,7 +1,5 @@
 """Tests evidence detection and hysteresis in the connectivity table, and compares its sweep with a per-node model."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from dataclasses import dataclass, field, replace

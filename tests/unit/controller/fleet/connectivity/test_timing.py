@@ -1,7 +1,5 @@
 """Tests how heartbeat timing and its thresholds scale with the number of nodes."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

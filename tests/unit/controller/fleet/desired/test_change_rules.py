@@ -1,7 +1,5 @@
 """Tests when a change may start, given the constraints of a node and its domains."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any
 

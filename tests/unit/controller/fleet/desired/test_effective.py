@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from controller.fleet.desired.effective import EffectiveState, effective_state, get_policy_to_follow

@@ -1,7 +1,5 @@
 """Tests enrollment decisions as pure functions of the replicated state and the time."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Holding reports changes nothing upstream except the age of gauges."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """A published report keeps its original timestamp, which must not backdate the events that travel with it."""
 
-from __future__ import annotations
-
 from controller.fleet.gauges.outbox import publish_reports
 from controller.fleet.twin.progress import find_last_write_ms
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LOCAL_REPORT

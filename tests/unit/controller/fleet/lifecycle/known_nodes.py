@@ -1,7 +1,5 @@
 """Builds a controller's records of a node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from controller.fleet.connectivity.spectrum import Mode

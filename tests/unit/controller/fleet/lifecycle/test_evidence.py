@@ -1,7 +1,5 @@
 """Tests the automatic lifecycle transitions derived from a node's health and connectivity."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests which violations of a domain's rules cause quarantine, and after how long."""
 
-from __future__ import annotations
-
 import math
 from datetime import timedelta
 from typing import Any

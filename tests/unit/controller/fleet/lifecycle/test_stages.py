@@ -1,7 +1,5 @@
 """Tests every stage and trigger of the lifecycle state machine."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.fleet.lifecycle.stages import (

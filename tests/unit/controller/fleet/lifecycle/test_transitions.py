@@ -1,7 +1,5 @@
 """Tests the required fields, checklists, expiry and history of lifecycle transitions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Revisions keep one order at all controllers, and their decisions merge without losing a decision."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that the revocation index is independent of record order and drops expired entries."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Declares and reports the state of one node, and reads its drift."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from controller.fleet.revisions.decisions import draft_stop

@@ -1,7 +1,5 @@
 """Whether a node's report shows a component as added or removed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests a node's policy compliance and pending changes."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.fleet.sync_debt import pending_updates

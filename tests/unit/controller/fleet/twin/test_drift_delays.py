@@ -1,7 +1,5 @@
 """Tests that a difference awaiting assignment has the correct reason and does not add to the drift score."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.fleet.state_view import timestamp

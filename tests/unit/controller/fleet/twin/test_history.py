@@ -1,7 +1,5 @@
 """Tests that a node's transitions stay in order even if a clock runs ahead."""
 
-from __future__ import annotations
-
 from controller.fleet.twin.history import Histories
 from federation.events.aspects import LIFECYCLE
 from federation.writes.pending_records import find_pending_timestamp_caps

@@ -1,7 +1,5 @@
 """Tests routes and data freshness across two hops, using the state of three controllers."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that cached nodes equal freshly built nodes."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

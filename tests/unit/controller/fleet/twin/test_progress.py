@@ -1,7 +1,5 @@
 """A controller's state is known up to the time of its last applied event."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.fleet.twin.progress import find_last_write_ms

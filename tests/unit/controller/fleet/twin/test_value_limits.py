@@ -1,7 +1,5 @@
 """Tests evaluation and validation of limits on reported values."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any
 

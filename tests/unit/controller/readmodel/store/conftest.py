@@ -1,7 +1,5 @@
 """Store fixtures: the database file, the log, and short intervals."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

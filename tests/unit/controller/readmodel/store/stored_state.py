@@ -1,7 +1,5 @@
 """Opens a store as a controller does, on an in-memory log, and injects faults into its file."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable
 from pathlib import Path
 

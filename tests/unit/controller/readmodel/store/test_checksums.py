@@ -1,7 +1,5 @@
 """Tests damage to the store that leaves every value readable."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Tests that replacing the report of an evicted node equals a full replay, and does not load the node."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Commands that exist only in the store must read as if they were in memory, and must never seem to be missing."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import tempfile

@@ -1,7 +1,5 @@
 """The store keeps old stream index pages out of memory."""
 
-from __future__ import annotations
-
 import gc
 import random
 import sqlite3

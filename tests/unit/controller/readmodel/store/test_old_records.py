@@ -1,7 +1,5 @@
 """Records that accumulate with a fleet's age leave memory, but stay in the replicated state."""
 
-from __future__ import annotations
-
 import pickle
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that appended reports read back like updates in place, but modify far fewer pages."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """Starting from another replica's snapshot equals a log replay, and a failed transfer falls back to the replay."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import AsyncIterator, Callable
 from contextlib import closing

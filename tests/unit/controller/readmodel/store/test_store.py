@@ -2,8 +2,6 @@
 handling.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that the write-behind store stays consistent with the log after any crash."""
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Forged and stale key proofs in bundle manifests."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Sequence
 from unittest.mock import Mock

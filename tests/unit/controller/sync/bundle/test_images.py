@@ -1,7 +1,5 @@
 """Tests that a controller fetches and forwards only the missing image payloads for its nodes' platforms."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

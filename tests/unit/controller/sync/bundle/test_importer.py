@@ -1,7 +1,5 @@
 """Tests that a bundle is checked against the known root keys before any of its events are read."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import time

@@ -1,7 +1,5 @@
 """Tests the ledger of a replica's bundle exchanges."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

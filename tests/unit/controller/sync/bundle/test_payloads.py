@@ -1,7 +1,5 @@
 """Tests that an export contains the payloads that the recipient's nodes need, plus any that are requested."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

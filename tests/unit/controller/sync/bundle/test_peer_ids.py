@@ -1,7 +1,5 @@
 """Tests which controller IDs are accepted as peers for bundle exchange."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.sync.link_scope import get_link_scope

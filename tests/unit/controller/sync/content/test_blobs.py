@@ -1,7 +1,5 @@
 """Tests chunk transfer over sync sessions: requests, upstream forwarding and deferred acknowledgements."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from pathlib import Path

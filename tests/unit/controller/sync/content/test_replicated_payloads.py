@@ -1,7 +1,5 @@
 """Tests replication of payload uploads and deletions to other replicas."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Waits for attention items about advisory feeds."""
 
-from __future__ import annotations
-
 from souverix.v1 import attention_pb2
 from tests.unit.controller.harness import Controller
 from tools.lab.waiting import until

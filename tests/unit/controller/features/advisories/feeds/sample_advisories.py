@@ -1,7 +1,5 @@
 """Builders for advisories and archives."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests feed distribution to children, over sync links and in bundles, and between replicas."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import datetime
 from pathlib import Path

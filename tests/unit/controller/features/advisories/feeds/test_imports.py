@@ -1,7 +1,5 @@
 """Tests feed imports through the CLI, and the reporting of corrupt records."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from contextlib import closing

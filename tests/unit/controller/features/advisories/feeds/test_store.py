@@ -1,7 +1,5 @@
 """Imports and packs, without a controller."""
 
-from __future__ import annotations
-
 import io
 import lzma
 import random

@@ -1,7 +1,5 @@
 """The saved vulnerability items survive disk errors."""
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 from unittest.mock import patch

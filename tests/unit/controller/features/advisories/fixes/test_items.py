@@ -1,7 +1,5 @@
 """Tests attention items for fixable vulnerabilities: the suggested command, and when they resolve."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Tests vulnerability reporting in plans, and the severity limit on newly declared releases."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests the severity limit with real SBOM and feed formats, and its treatment of unknown results."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Signed releases of "web". Version N has version N of the package "lib"."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cryptography.hazmat.primitives import hashes, serialization

@@ -1,7 +1,5 @@
 """Queries a node's exposure to an advisory, and the suggested fixes."""
 
-from __future__ import annotations
-
 from souverix.client.vulnerabilities import format_fixed_version
 from tests.unit.controller.features.advisories.queries import get_exposures, list_vulnerabilities
 from tests.unit.controller.harness import Controller

@@ -1,7 +1,5 @@
 """Tests that vulnerability queries over gRPC return either a correct result or unknown with a reason."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from datetime import timedelta

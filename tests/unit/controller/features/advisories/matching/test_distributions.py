@@ -4,8 +4,6 @@ Unless marked as invented, the IDs, ranges and dates are excerpts of real record
 github.com/vulsio/vuls-data-raw-debian-osv or github.com/canonical/ubuntu-security-notices.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that incremental matching equals a full evaluation after any sequence of SBOM and advisory changes."""
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The os-release values are those of RHCOS 4.18 and 4.19, as quoted in a public project's tests. The advisory is invented.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests AlmaLinux's records, abridged from github.com/AlmaLinux/osv-database at the commit that each test names."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.features.advisories.osv.evaluation import MatchStatus, MatchVerdict, evaluate

@@ -1,7 +1,5 @@
 """Tests each advisory and SBOM in `tests/advisory_cases` against the outcomes listed in its README."""
 
-from __future__ import annotations
-
 import functools
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests version ranges, distribution releases, update streams and package names that the sample cases do not cover."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests parsing, validation and grouping of OSV records."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from itertools import permutations

@@ -1,7 +1,5 @@
 """Signed VEX documents and exemptions for tests."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

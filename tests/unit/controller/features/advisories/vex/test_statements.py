@@ -1,7 +1,5 @@
 """Tests which VEX statements apply to a finding, and which signers are trusted."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from collections.abc import Iterator

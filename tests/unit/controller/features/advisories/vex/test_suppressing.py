@@ -1,7 +1,5 @@
 """Tests the effect of VEX documents and exemptions on vulnerability queries."""
 
-from __future__ import annotations
-
 import base64
 import gzip
 import json

@@ -1,7 +1,5 @@
 """Declares releases with SBOMs and nodes that run them, and queries their exposure to Log4Shell."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

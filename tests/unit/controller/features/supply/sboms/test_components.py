@@ -1,7 +1,5 @@
 """Tests parsing of packages, source packages and coverage from SBOMs of different tools."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests normalization of the distribution release names used by scanners, agents, advisories and users."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.features.supply.sboms.distributions import matches_release

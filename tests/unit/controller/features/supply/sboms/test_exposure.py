@@ -1,7 +1,5 @@
 """Tests that package exposure queries over gRPC return either a correct result or unknown with a reason."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

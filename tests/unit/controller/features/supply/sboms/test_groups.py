@@ -1,7 +1,5 @@
 """Tests that indexing nodes in groups gives each node the exposure and history of its own SBOMs."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests that a release's SBOM reaches only the controllers responsible for its nodes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

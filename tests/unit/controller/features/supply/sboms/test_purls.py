@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from controller.features.supply.sboms.purls import Package, purl_version_range, read_purl, read_range

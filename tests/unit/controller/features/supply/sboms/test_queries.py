@@ -1,7 +1,5 @@
 """Tests finding nodes by component, version, serial and batch over gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Tests that a node's SBOMs include its host SBOM and the SBOMs of its measured releases."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

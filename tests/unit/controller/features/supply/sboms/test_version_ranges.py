@@ -1,7 +1,5 @@
 """Tests the version range syntax of advisories and package managers."""
 
-from __future__ import annotations
-
 import pytest
 
 from controller.features.supply.sboms.version_ranges import InRange, InvalidRange, parse_constraints, parse_range

@@ -1,7 +1,5 @@
 """Tests version ordering for each package type."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest
