@@ -43,7 +43,7 @@ def _merge(path: Path, base: Any, ours: Any, theirs: Any, overlaps: list[Path]) 
     if _is_json_equal(base, ours):
         return theirs
     is_removed = ours is _ABSENT or theirs is _ABSENT
-    objects = [{} if side is _ABSENT else side for side in (base, ours, theirs)]
+    objects: list[Any] = [{} if side is _ABSENT else side for side in (base, ours, theirs)]
     if is_removed or not all(isinstance(side, dict) for side in objects):
         overlaps.append(path)
         return ours

@@ -226,4 +226,5 @@ def _select_top_rows(
 def _sort_rows(snapshot: Snapshot, rows: _Rows, columns: list[npt.NDArray[Any]], *, descending: bool) -> _Rows:
     by_id = np.argsort(snapshot.columns.ids.column(rows), kind="stable")
     rows = rows[by_id[::-1] if descending else by_id]
-    return rows[np.lexsort([column[rows] for column in reversed(columns)])]
+    order: _Rows = np.lexsort([column[rows] for column in reversed(columns)])
+    return rows[order]

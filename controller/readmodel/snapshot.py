@@ -86,7 +86,8 @@ class Snapshot:
             return self._behind_ms(rows)
         if name == "compliance_score":
             rules, violations = self.column("rules", rows), self.column("violations", rows)
-            return np.where(rules > 0, (rules - violations) / np.maximum(rules, 1), NO_COMPLIANCE_SCORE)
+            scores: npt.NDArray[np.float64] = (rules - violations) / np.maximum(rules, 1)
+            return np.where(rules > 0, scores, NO_COMPLIANCE_SCORE)
         if name == "pending_updates":
             return np.asarray(sum(self.column(kind, rows).astype(np.int32) for kind in UPDATES))
         if name == "pending_rollouts":

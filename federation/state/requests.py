@@ -119,7 +119,7 @@ def request_digest(method: str, request: Message) -> bytes:
     """
     content = type(request)()
     if fingerprint := getattr(request, "request_fingerprint", ""):
-        content.CopyFrom(type(request)(request_fingerprint=fingerprint))
+        content.request_fingerprint = fingerprint  # type: ignore[attr-defined]
     else:
         content.CopyFrom(request)
     for name in IGNORED_FIELDS:

@@ -148,7 +148,8 @@ class AsyncCommand:
 
     async def refresh(self) -> command_pb2.Command:
         """Fetches the command again, and returns the new `state`. Raises ApiError."""
-        self.state = (await self._client.call(command_pb2.GetCommandRequest(name=self.name))).command
+        reply: command_pb2.GetCommandResponse = await self._client.call(command_pb2.GetCommandRequest(name=self.name))
+        self.state = reply.command
         return self.state
 
     async def cancel(self, reason: str = "") -> bool:

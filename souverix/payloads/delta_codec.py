@@ -40,7 +40,7 @@ def create_delta(base: Path, payload: Path, write: Callable[[bytes], object]) ->
     """
     size_bytes, hasher = payload.stat().st_size, hashlib.sha256()
     parameter = zstd.CompressionParameter
-    options = {parameter.window_log: _WINDOW_LOG, parameter.enable_long_distance_matching: 1}
+    options: dict[int, int] = {parameter.window_log: _WINDOW_LOG, parameter.enable_long_distance_matching: 1}
     compressor = zstd.ZstdCompressor(options=options, zstd_dict=_load_base(base, size_bytes))
     compressor.set_pledged_input_size(size_bytes)
     with payload.open("rb") as file:
@@ -78,7 +78,7 @@ def apply_delta(base: Path, delta: Path, digest: str, size_bytes: int, write: Ca
 
 
 def _decompress(prefix: Any, delta: Path) -> Iterator[bytes]:
-    options = {zstd.DecompressionParameter.window_log_max: _WINDOW_LOG}
+    options: dict[int, int] = {zstd.DecompressionParameter.window_log_max: _WINDOW_LOG}
     decompressor = zstd.ZstdDecompressor(prefix, options)
     with delta.open("rb") as file:
         while not decompressor.eof:

@@ -47,8 +47,8 @@ def create_nodes(at: Controller, prefix: str, count: int) -> None:
 
 def only_peer(at: Controller) -> controller_pb2.Peer:
     """Returns the link status of a controller that has exactly one peer."""
-    peer: controller_pb2.Peer
-    [peer] = at.api.ListPeers(controller_pb2.ListPeersRequest()).peers
+    reply: controller_pb2.ListPeersResponse = at.api.ListPeers(controller_pb2.ListPeersRequest())
+    [peer] = reply.peers
     return peer
 
 

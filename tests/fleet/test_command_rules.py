@@ -27,8 +27,10 @@ def run(fleet: Fleet, script: str, *options: str) -> str:
 
 
 def get_delivery(fleet: Fleet, name: str) -> command_pb2.Delivery:
-    delivery: command_pb2.Delivery
-    (delivery,) = fleet.root.api.ListDeliveries(command_pb2.ListDeliveriesRequest(name=name)).deliveries
+    reply: command_pb2.ListDeliveriesResponse = fleet.root.api.ListDeliveries(
+        command_pb2.ListDeliveriesRequest(name=name)
+    )
+    (delivery,) = reply.deliveries
     return delivery
 
 

@@ -41,8 +41,9 @@ def read_delivery(controller: Controller, command: str, user: str = "") -> comma
 
 
 def list_scripts(controller: Controller, node: str) -> command_pb2.ListScriptsResponse:
-    reply: command_pb2.ListScriptsResponse
-    reply = controller.api.ListScripts(command_pb2.ListScriptsRequest(name=f"nodes/{node}"))
+    reply: command_pb2.ListScriptsResponse = controller.api.ListScripts(
+        command_pb2.ListScriptsRequest(name=f"nodes/{node}")
+    )
     return reply
 
 

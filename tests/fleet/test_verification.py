@@ -48,8 +48,8 @@ def add_zone(fleet: Fleet, transport: str) -> tuple[Controller, Callable[[], Non
 
 def verification(at: Controller, peer: Controller) -> verification_pb2.StateVerification:
     controllers = at.api.ListControllers(controller_pb2.ListControllersRequest()).controllers
-    status: verification_pb2.StateVerification
-    [status] = [controller.verification for controller in controllers if controller.id == peer.id]
+    [listed] = [controller for controller in controllers if controller.id == peer.id]
+    status: verification_pb2.StateVerification = listed.verification
     return status
 
 

@@ -20,7 +20,8 @@ def record_all(telemetry: Telemetry, metrics: Iterable[Metric]) -> None:
     for metric in metrics:
         values = ("x",) * len(metric.attributes)
         if metric.kind == "gauge":
-            telemetry.gauge(metric, lambda values=values: [(1.0, *values)])  # type: ignore[misc]
+            samples: list[tuple[float, *tuple[str, ...]]] = [(1.0, *values)]
+            telemetry.gauge(metric, samples.copy)
         else:
             telemetry.instrument(metric)(1.0, *values)
 

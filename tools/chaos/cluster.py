@@ -119,7 +119,8 @@ class Cluster:
         if name in ETCD_MEMBERS:
             self.federation.start_etcd_member(_MEMBERS[name], list(_MEMBERS.values()))
         elif name in ALL_REPLICAS:
-            self.federation.start_controller(*ALL_REPLICAS[name], module=self._controller_module)
+            domain, replica = ALL_REPLICAS[name]
+            self.federation.start_controller(domain, replica, module=self._controller_module)
         else:
             self._start_agent(next(domain for domain in DOMAINS if name == f"agent/{NODES[domain]}"))
 

@@ -67,12 +67,14 @@ class Etcd(EtcdConnection):
         Raises EtcdUnavailable, ReplyTooLarge, EtcdRequestRejected.
         """
         request = pb.RangeRequest(key=key, range_end=range_end, limit=limit)
-        return await self.call(lambda member: member.kv.Range, request, write=False)
+        response: pb.RangeResponse = await self.call(lambda member: member.kv.Range, request, write=False)
+        return response
 
     async def put(self, key: bytes, value: bytes) -> pb.PutResponse:
         """Write one key. Raises OutcomeUnknown, EtcdUnavailable, EtcdRequestRejected."""
         request = pb.PutRequest(key=key, value=value)
-        return await self.call(lambda member: member.kv.Put, request, write=True)
+        response: pb.PutResponse = await self.call(lambda member: member.kv.Put, request, write=True)
+        return response
 
     async def txn(
         self, compare: Sequence[pb.Compare], success: Sequence[pb.RequestOp], failure: Sequence[pb.RequestOp] = ()
@@ -82,7 +84,8 @@ class Etcd(EtcdConnection):
         Raises OutcomeUnknown, EtcdUnavailable, EtcdRequestRejected.
         """
         request = pb.TxnRequest(compare=compare, success=success, failure=failure)
-        return await self.call(lambda member: member.kv.Txn, request, write=True)
+        response: pb.TxnResponse = await self.call(lambda member: member.kv.Txn, request, write=True)
+        return response
 
     async def compact(self, revision: int, timeout_s: float = ATTEMPT_TIMEOUT_S) -> None:
         """Compact the key history up to `revision`, and wait until the space can be reused.
@@ -109,7 +112,10 @@ class Etcd(EtcdConnection):
 
         Raises EtcdUnavailable, and AccessDenied if this etcd version requires the root role.
         """
-        return await self.call(lambda member: member.maintenance.Status, pb.StatusRequest(), write=False)
+        response: pb.StatusResponse = await self.call(
+            lambda member: member.maintenance.Status, pb.StatusRequest(), write=False
+        )
+        return response
 
     def watch(
         self, key: bytes, range_end: bytes = b"", *, start_revision: int, reports_idle: bool = True

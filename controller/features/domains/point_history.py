@@ -49,13 +49,13 @@ class PointHistory[Point: tuple[int, int, int | None]]:
         self._directory.mkdir(parents=True, exist_ok=True)
         for name, (time, first_value, second_value) in measured.items() - self._last_added.items():
             second_plus_1 = 0 if second_value is None else second_value + 1
-            point = (time, min(first_value, _MAX_VALUE), min(second_plus_1, _MAX_VALUE))
+            point: tuple[int, ...] = (time, min(first_value, _MAX_VALUE), min(second_plus_1, _MAX_VALUE))
             offset = time % self._capacity * _POINT_DTYPE.itemsize
             file = os.open(self._directory / name, os.O_RDWR | os.O_CREAT, 0o644)
             try:
                 stored_point = np.frombuffer(os.pread(file, _POINT_DTYPE.itemsize, offset), _POINT_DTYPE)
                 if len(stored_point) and stored_point[0]["time"] == time:
-                    point = tuple(map(max, point, stored_point[0].item(), strict=False))
+                    point = tuple(map(max, point, stored_point[0].item(), strict=True))
                 os.pwrite(file, np.array(point, _POINT_DTYPE).tobytes(), offset)
             finally:
                 os.close(file)

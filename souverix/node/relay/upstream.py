@@ -150,7 +150,7 @@ class Upstream:
         async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
             await call.write(relay_pb2.RelayLinkServiceConnectRequest(hello=hello))
             sent_s = self._now_s()
-            first_frame = await first_done(call.read(), stop.wait())
+            first_frame: Any = await first_done(call.read(), stop.wait())
         if stop.is_set():
             return "the relay is shutting down", None
         if first_frame is grpc.aio.EOF:

@@ -131,7 +131,7 @@ def _bad_values(field: Any) -> list[Any]:
     if field.type == FieldDescriptor.TYPE_ENUM:
         return [99]
     if field.type == FieldDescriptor.TYPE_MESSAGE and not field.is_repeated:
-        kind = message_factory.GetMessageClass(field.message_type)
+        kind: Any = message_factory.GetMessageClass(field.message_type)
         name = field.message_type.full_name
         if name in ("google.protobuf.Timestamp", "google.protobuf.Duration"):
             return [kind(seconds=2**62), kind(seconds=-(2**62)), kind(nanos=-5)]

@@ -51,7 +51,8 @@ class Pod:
         """Runs the init containers, and starts the main one. `files` has each Secret and ConfigMap by name."""
         self._spec = stateful_set["spec"]["template"]["spec"]
         claims = [claim["metadata"] for claim in stateful_set["spec"]["volumeClaimTemplates"]]
-        for volume in (*claims, *self._spec["volumes"], {"name": SHARED_MEMORY}):
+        volumes: list[Any] = [*claims, *self._spec["volumes"], {"name": SHARED_MEMORY}]
+        for volume in volumes:
             path = self.directory / volume["name"]
             path.mkdir(parents=True, exist_ok=True)
             os.chown(path, 0, self._spec["securityContext"]["fsGroup"])

@@ -219,7 +219,8 @@ def test_chart_pod_serves_and_creates_backups_under_any_user_id(machine: Machine
     machine.run("sh", "-c", MAKE_VOLUMES, volumes, keys)
 
     pod = made["StatefulSet"]["spec"]["template"]["spec"]
-    for mode, container in (("--rm", *pod["initContainers"]), ("--detach", *pod["containers"])):
+    (init_container,), (main_container,) = pod["initContainers"], pod["containers"]
+    for mode, container in (("--rm", init_container), ("--detach", main_container)):
         mounts = [
             f"--volume={volumes / mount['name']}:{mount['mountPath']}:{'ro' if mount.get('readOnly') else 'rw'}"
             for mount in container["volumeMounts"]

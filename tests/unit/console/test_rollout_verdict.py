@@ -49,7 +49,8 @@ def test_only_a_problem_turns_progress_into_a_warning(
         "strategy": {"waves": [{}, {}]},
         "waves": [{"soaking": 1}, {"ready": 1}, {"ready": 1}],
     }
-    report = ExplainRolloutResponse(**{"advice": "ADVICE_WAIT"} | report_changes)
+    waiting: dict[str, Any] = {"advice": "ADVICE_WAIT"}
+    report = ExplainRolloutResponse(**waiting | report_changes)
 
     verdict = build_verdict(Rollout(**running | changes), report)
 

@@ -66,7 +66,8 @@ def rank(_: Key, write: Write) -> Precedence:
 
 
 def merge_all(writes: list[Write]) -> Siblings:
-    return functools.reduce(lambda held, w: merge(held, w), writes, ())
+    no_writes: Siblings = ()
+    return functools.reduce(merge, writes, no_writes)
 
 
 @st.composite

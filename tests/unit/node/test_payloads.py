@@ -131,8 +131,9 @@ async def test_unrequested_delta_is_rejected(serve_payloads: Any) -> None:
     base, other = sha256_digest(b"base"), sha256_digest(b"other")
 
     def delta(**changes: Any) -> delta_pb2.Delta:
-        fields = {"digest": other, "base_digest": base, "payload_digest": DIGEST}
-        return delta_pb2.Delta(**fields | {"size_bytes": 1, "payload_size_bytes": 2} | changes)
+        fields: dict[str, Any] = {"digest": other, "base_digest": base, "payload_digest": DIGEST}
+        fields |= {"size_bytes": 1, "payload_size_bytes": 2}
+        return delta_pb2.Delta(**fields | changes)
 
     async def found(*answers: Any) -> delta_pb2.Delta | None:
         return await find_delta(await serve_payloads(*map(DeltaService, answers)), lambda: None, DIGEST, [base])

@@ -109,7 +109,7 @@ async def test_next_returns_none_on_timeout() -> None:
         assert await subscription.next(0.01) is None
 
 
-EVERY_TOPIC = (LIFECYCLE, EXISTENCE, "artifacts/", *Topic)
+EVERY_TOPIC: tuple[str, ...] = (LIFECYCLE, EXISTENCE, "artifacts/", *Topic)
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,7 @@ from controller.replica.journal import Journal
 from controller.replica.retrying_commits import commit
 from controller.rpc.host import Host
 from federation.events import aspects
+from federation.events.identifiers import Aspect
 from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.assignment_pb2 import STEP_STATE_UPDATING
@@ -30,7 +31,7 @@ from tools.benchmarks.growth.million import records
 COMPONENT = "app"
 
 #: The records that a node gains when its agent first connects.
-_CONNECT_ASPECTS = (aspects.LINK_STATE, aspects.INVENTORY, aspects.ACTUAL_STATE, aspects.LIFECYCLE)
+_CONNECT_ASPECTS: tuple[Aspect, ...] = (aspects.LINK_STATE, aspects.INVENTORY, aspects.ACTUAL_STATE, aspects.LIFECYCLE)
 
 
 class ScriptedAgents:

@@ -47,7 +47,7 @@ class Queues:
         kind, prefix = rng.choice(list(PREFIXES.items()))
         rows = np.array(sorted(rng.sample(range(len(NODES)), rng.choice([1, 4, 14]))))
         is_bulk, is_resolved = rng.random() < 0.8, rng.random() < 0.3
-        found = [self.change_node(row, kind) for row in rows]
+        found = [self.change_node(row, kind) for row in rows.tolist()]
         for condition in found:
             source = prefix + condition.subject
             self.conditions[source] = [] if is_resolved else [condition]

@@ -34,7 +34,7 @@ class Auditor:
         request = GetMessageClass(described.input_type)(**fields)
         metadata = [("souverix-principal", "user:operator"), ("souverix-client", "console")]
         if why and "reason" in described.input_type.fields_by_name:
-            request.MergeFrom(type(request)(reason=why))
+            request.reason = why  # type: ignore[attr-defined]
         else:
             metadata.append(("souverix-reason", why))
 

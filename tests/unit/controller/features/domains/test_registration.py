@@ -59,7 +59,7 @@ async def root(tmp_path: Path, pki: CertificateTree) -> AsyncIterator[Controller
 
 
 async def register(at: Controller, domain: str = "zone", ca: IssuingCa | None = None, **fields: Any) -> Any:
-    defaults = {"public_key": KEY.public_key, "ca_certificate": ca and to_der(ca.certificate)}
+    defaults: dict[str, Any] = {"public_key": KEY.public_key, "ca_certificate": ca and to_der(ca.certificate)}
     request = domain_pb2.RegisterChildRequest(domain_id=domain, **defaults | fields)
     return await at.api.register_child(request, ALICE)
 

@@ -69,8 +69,7 @@ async def request_renewal(
     shown = ClientTls.from_credentials(by, tls.server_name) if by is not None else tls
     request = new_csr(new_tls_key())
     async with open_channel(zone.federation.address(DOMAIN), (), shown) as channel:
-        reply: renewal_pb2.RenewCertificateResponse
-        reply = await Stub(channel).RenewCertificate(
+        reply: renewal_pb2.RenewCertificateResponse = await Stub(channel).RenewCertificate(
             renewal_pb2.RenewCertificateRequest(
                 certificate=to_der(of.leaf), request=request, signature=sign(signer or of.key, b"", request)
             ),

@@ -6,6 +6,6 @@ from souverix.v1 import controller_pb2
 
 
 async def result_of(call: Any) -> controller_pb2.ImportResult:
-    result: controller_pb2.ImportResult
-    [result] = [reply.result async for reply in call if reply.HasField("result")]
+    results: list[controller_pb2.ImportResult] = [reply.result async for reply in call if reply.HasField("result")]
+    [result] = results
     return result

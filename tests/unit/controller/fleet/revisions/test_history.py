@@ -42,7 +42,8 @@ class PolicyEditor:
 
     def write(self, version: str | None, **fields: Any) -> str:
         """Writes the policy, by default with a strategy. The version None deletes it."""
-        spec = None if version is None else policy_pb2.PolicySpec(components=app(version), **{"strategy": {}} | fields)
+        fields.setdefault("strategy", {})
+        spec = None if version is None else policy_pb2.PolicySpec(components=app(version), **fields)
         return self.controller.submit(
             lambda p: write_policy(p, OWNER, "p", spec, principal="user:a", unconfirmed=self.domain != OWNER)
         )
