@@ -10,12 +10,16 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+lazy import httpx
+
 from souverix.dial.proxies import httpx_options
 from souverix.files import write_durably
 from souverix.formatting import quote_truncated
 from souverix.settings.addresses import is_private_url
 from souverix.trust.errors import FilesUnusable
 from souverix.trust.tokens import MAX_ERROR_CHARS, MAX_KEYS_BYTES, TokenKeys, parse_keys, read_keys
+
+# Imported lazily: slow to load, and most controllers do not use OIDC.
 
 _log = logging.getLogger(__name__)
 
@@ -84,8 +88,6 @@ class FetchedKeys:
 
     async def _update(self) -> None:
         """Fetches the keys and caches them on disk. Errors are recorded in `problem` instead of being raised."""
-        import httpx  # Imported lazily: slow to load, and most controllers do not use OIDC.
-
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 data = await self._fetch()
@@ -122,8 +124,6 @@ class FetchedKeys:
 
 async def _get(url: str, tls: ssl.SSLContext) -> bytes:
     """Downloads up to `MAX_KEYS_BYTES` from `url`, without following redirects or decompressing the body."""
-    import httpx
-
     if not 0 <= (httpx.URL(url).port or 0) <= MAX_PORT:  # httpx does not check the range.
         raise _FetchFailed(f"URL {quote_truncated(url, 200)} has an invalid port")
     async with (

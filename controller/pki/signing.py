@@ -5,6 +5,9 @@ from pathlib import Path
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
+# Imported on first use, because it would slow down every start.
+lazy from nacl.bindings import crypto_core_ed25519_BYTES, crypto_core_ed25519_is_valid_point
+
 from federation.errors import InvalidField
 from federation.events.chain import compute_key_id
 from souverix.files import write_durably
@@ -17,9 +20,6 @@ def check_public_key(field: str, key: bytes) -> None:
 
     This also rejects points of small order, for which anyone can forge signatures.
     """
-    # Imported on first use, because it would slow down every start.
-    from nacl.bindings import crypto_core_ed25519_BYTES, crypto_core_ed25519_is_valid_point
-
     if len(key) != crypto_core_ed25519_BYTES or not crypto_core_ed25519_is_valid_point(key):
         raise InvalidField(field, "must be a valid Ed25519 public key of 32 bytes")
 

@@ -14,6 +14,9 @@ from souverix.formatting import format_count
 from souverix.internal.v1 import bundle_pb2
 from souverix.v1 import controller_pb2, payload_pb2, release_pb2
 
+# Imported lazily, because many commands load this module and few need cryptography.
+lazy from souverix.formats.bundle.reader import read_unverified_manifest
+
 #: The largest upload chunk that a controller accepts.
 CHUNK_BYTES = 1024 * 1024
 
@@ -106,9 +109,6 @@ def read_header(file: BinaryIO) -> bundle_pb2.Manifest:
     Returns an empty manifest for a corrupt or unreadable file, so that the file is still uploaded and its rejection is
     recorded in the audit log.
     """
-    # Imported lazily, because many commands load this module and few need cryptography.
-    from souverix.formats.bundle.reader import read_unverified_manifest
-
     try:
         manifest = read_unverified_manifest(file)
     except InvalidBundle, OSError:

@@ -9,6 +9,9 @@ from typing import Any
 
 import click
 
+# Imported lazily: needed only for completion.
+lazy from click.shell_completion import CompletionItem
+
 from souverix.cli.connection import client_context
 from souverix.cli.global_options import get_global_settings
 from souverix.client import Client, ClientError
@@ -50,9 +53,6 @@ def add_by_metavar(parameter: click.Parameter) -> None:
     complete = name_completer(*(_PATTERNS[word] for word in words if word in _PATTERNS))
 
     def complete_items(ctx: click.Context, incomplete: str) -> list[Any]:
-        # Imported lazily: needed only for completion.
-        from click.shell_completion import CompletionItem
-
         return list(map(CompletionItem, complete(ctx, parameter, incomplete)))
 
     if _PATTERNS.keys() & words:

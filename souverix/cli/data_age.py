@@ -6,7 +6,7 @@ A command shows the age once and warns about each site once, however many reques
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
@@ -27,8 +27,8 @@ from souverix.client.staleness import Staleness
 from souverix.formatting import format_count
 from souverix.v1 import domain_pb2
 
-if TYPE_CHECKING:
-    from souverix.v1.controller_pb2 import GetSiteResponse
+# Imported lazily: it loads much of the API.
+lazy from souverix.v1.controller_pb2 import GetSiteRequest, GetSiteResponse
 
 #: Younger data needs no explanation. Controllers allow a link the same time to reconnect.
 MAX_UNEXPLAINED_AGE_S = 10
@@ -181,8 +181,6 @@ class DataAgeReporter:
         return [domain for top in self._fetch_site().visible_domains for domain in self._list_subtree(top)]
 
     def _fetch_site(self) -> GetSiteResponse:
-        from souverix.v1.controller_pb2 import GetSiteRequest  # Imported lazily: it loads much of the API.
-
         return self._client.call(GetSiteRequest())
 
     def _list_subtree(self, root: str) -> Sequence[domain_pb2.Domain]:

@@ -4,6 +4,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+# Imported lazily: all resource commands load this module.
+lazy import tempfile
+
 import click
 
 from souverix.cli import options, verbs
@@ -24,8 +27,6 @@ def add_edit(kind: Resource) -> None:
     """Adds `edit KIND NAME`."""
 
     def run(session: Session, name: str, **option_values: Any) -> None:
-        import tempfile  # Imported lazily: all resource commands load this module.
-
         _, current_resource = kind.fetch(session, name)
         declared_fields = kind.declared_fields(current_resource)
         document = {section: declared_fields.get(section, {}) for section in kind.writable_json_names}

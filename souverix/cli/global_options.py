@@ -9,6 +9,10 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+# Imported lazily because the client loads gRPC.
+lazy from souverix.client import BadInput
+lazy from souverix.client.contexts import ContextsFile
+
 _SETTINGS = "souverixctl.settings"
 
 
@@ -43,10 +47,6 @@ def _store_option(context: click.Context, option: click.Parameter, value: Any) -
 
 def complete_context(context: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
     """Completes context names. This is a click `shell_complete` callback."""
-    # Imported lazily because the client loads gRPC.
-    from souverix.client import BadInput
-    from souverix.client.contexts import ContextsFile
-
     try:
         return [name for name in ContextsFile.read().contexts if name.startswith(incomplete)]
     except BadInput:

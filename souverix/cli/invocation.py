@@ -7,7 +7,7 @@ import os
 import signal
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 if "GRPC_VERBOSITY" not in os.environ:
     os.environ["GRPC_VERBOSITY"] = "NONE"  # gRPC reads this at import time. The CLI reports errors itself.
@@ -18,9 +18,10 @@ from souverix.cli.command_index import COMPLETION_VARIABLE
 from souverix.cli.exit_codes import ExitCode
 from souverix.cli.program import PROGRAM, program
 from souverix.cli.suggestions import suggest_hint
+lazy from souverix.cli.global_options import Format
 
-if TYPE_CHECKING:
-    from souverix.cli.output.output import Output
+# Imported lazily; see `program`.
+lazy from souverix.cli.output.output import Output
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -58,9 +59,6 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def _create_output(color: bool) -> Output:
-    from souverix.cli.global_options import Format
-    from souverix.cli.output.output import Output  # Imported lazily; see `program`.
-
     return Output(Format.TABLE, color=color)
 
 

@@ -7,6 +7,7 @@ import gc
 import sys
 
 from souverix.cli.command_index import complete_command_name
+lazy from souverix.cli.invocation import run_process
 
 #: The number of objects that may be allocated before the first garbage collection. Imports create about half as many.
 FIRST_COLLECTION_OBJECTS = 100_000
@@ -29,8 +30,6 @@ def main() -> None:
     if complete_command_name():
         return
     postpone_garbage_collection()
-    from souverix.cli.invocation import run_process
-
     exit_code = run_process()
     # Spare the interpreter from collecting every module at exit. It still runs exit handlers and flushes the streams.
     gc.freeze()

@@ -5,12 +5,16 @@ Keep this module's imports light, because every invocation loads them.
 
 from importlib.util import resolve_name
 
+# Imported lazily because they are slow to load.
+lazy from importlib import metadata
+
 import click
 
 from souverix.cli.exit_codes import ExitCode
 from souverix.cli.global_options import Format, get_global_settings, global_options
 from souverix.cli.groups import Group
 from souverix.settings.commands import DeferredCommand
+lazy from souverix.cli.output.output import Output
 
 PROGRAM = "souverixctl"
 
@@ -102,11 +106,6 @@ class Program(Group):
 def _print_version(context: click.Context, option: click.Parameter, is_given: bool) -> None:
     if not is_given or context.resilient_parsing:
         return
-    # Imported lazily because they are slow to load.
-    from importlib import metadata
-
-    from souverix.cli.output.output import Output
-
     version, grpc = (metadata.version(name) for name in ("souverix-control-plane", "grpcio"))
     output = Output(Format(get_global_settings(context).get("output", Format.TABLE)))
     if output.is_table:

@@ -30,6 +30,9 @@ from souverix.formatting import normalize_numbers
 from souverix.settings.options import Decorator, combined
 from souverix.unknown_fields import can_contain_unknown_fields, format_paths, iter_unknown
 
+# Imported lazily: most commands need no cryptography.
+lazy from souverix.cli.encryption import build_domain_encryptor
+
 #: A server-computed field inside otherwise writable messages.
 COMPUTED_FIELD = "config_hash"
 
@@ -569,6 +572,4 @@ def _select_encryptor(session: Session, name: str, option_values: Mapping[str, A
     """
     if not name or "key_holder" not in option_values:
         return reject_secret
-    from souverix.cli.encryption import build_domain_encryptor  # Imported lazily: most commands need no cryptography.
-
     return build_domain_encryptor(session, name.split("/")[1], option_values["key_holder"])

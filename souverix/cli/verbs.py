@@ -5,16 +5,16 @@ Each kind's module registers its commands with these verbs, and is imported only
 
 from difflib import get_close_matches
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
+
+# Imported lazily: needed only for completion.
+lazy from click.shell_completion import CompletionItem
 
 from souverix.cli.command_index import read_subcommands
 from souverix.cli.kinds import KINDS, MODULES
 from souverix.cli.session import Verbs
-
-if TYPE_CHECKING:
-    from click.shell_completion import CompletionItem
 
 #: High enough to match only typos. With difflib's default, "deployments" resembles "enrollments".
 MIN_SIMILARITY = 0.75
@@ -55,8 +55,6 @@ class ResourceVerb(Verbs):
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Completes a kind or an option, without importing the modules of all kinds."""
-        from click.shell_completion import CompletionItem  # Imported lazily: needed only for completion.
-
         summaries = read_subcommands(str(self.name))
         kinds = [
             CompletionItem(kind, help=summary) for kind, summary in summaries.items() if kind.startswith(incomplete)

@@ -18,7 +18,7 @@ import math
 import time
 from collections.abc import Collection, Sequence
 from itertools import dropwhile
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
@@ -26,9 +26,10 @@ from souverix.client.blocking import Client
 from souverix.client.client import AsyncClient
 from souverix.client.staleness import collect_staleness
 from souverix.v1 import authority_pb2, connectivity_pb2, domain_pb2
+lazy from souverix.v1 import controller_pb2
 
-if TYPE_CHECKING:
-    from souverix.v1 import controller_pb2
+# Imported lazily: it loads much of the API.
+lazy from souverix.v1.controller_pb2 import GetSiteRequest
 
 #: The default of `SyncStrategy.frequency`, and the number of such periods after which an unscheduled link is overdue.
 DEFAULT_FREQUENCY_S = 900
@@ -175,8 +176,6 @@ async def fetch_absences(client: AsyncClient, root: str = "", as_of_time: Timest
     request = domain_pb2.ListDomainsRequest(domain=root, include_subtree=True, as_of_time=as_of_time)
     domains = list((await client.fetch_all(request)).domains)
     if root and domains and depends_on_route(domains[0]):
-        from souverix.v1.controller_pb2 import GetSiteRequest  # Imported lazily: it loads much of the API.
-
         site = await client.call(GetSiteRequest())
         requests = build_ancestor_requests(domains[0], site, as_of_time)
         domains[:0] = [(await client.call(request)).domain for request in requests]

@@ -11,6 +11,9 @@ from pathlib import Path
 from typing import Any, NamedTuple, Self
 from urllib.parse import quote
 
+# Imported lazily: not needed if an option or variable sets the server.
+lazy import tomllib
+
 from souverix.client.errors import BadInput
 from souverix.client.reasons import AUDIT_METADATA
 from souverix.formatting import parse_duration_ms
@@ -200,8 +203,6 @@ class ContextsFile(NamedTuple):
     @classmethod
     def read(cls) -> Self:
         """Reads the file, treating a missing file as empty. Raises `BadInput` if it is unreadable or invalid."""
-        import tomllib  # Imported lazily: not needed if an option or variable sets the server.
-
         path = Path(os.environ.get(CONTEXTS_VARIABLE) or CONTEXTS_FILE).expanduser()
         try:
             document = tomllib.loads(path.read_text(encoding="utf-8"))

@@ -14,15 +14,15 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+lazy from cryptography import x509
 
 from souverix.client.contexts import SCHEDULE_FILE, Context, TlsMaterial
 from souverix.files import write_durably
 from souverix.trust.ca_pins import Anchor, CaPins, CaRef, DomainPin
 from souverix.trust.errors import CertificateRejected, Reason
-
-if TYPE_CHECKING:
-    from cryptography import x509
+lazy from souverix.trust.anchors import get_ca_refs, verify_server
+lazy from souverix.trust.certificates import certificate_identity, iter_issuers, parse_pem, to_pem
 
 #: A working pin hides the replacement of an ancestor's CA, so the server's chain is fetched again after this time.
 REFRESH_INTERVAL_S = 86_400.0
@@ -117,10 +117,6 @@ class ContextVerifier:
         The CA file may also contain a proxy's CA, or a domain's CA that the user has pinned by hand. A server that
         does not chain to a federation root is left for gRPC to verify against those.
         """
-        from cryptography import x509
-
-        from souverix.trust.certificates import to_pem
-
         trusted_cas = x509.load_pem_x509_certificates(self._material.roots_pem)
         roots = [ca for ca in trusted_cas if _is_federation_root(ca)]
         try:
@@ -132,9 +128,6 @@ class ContextVerifier:
             return Anchor(to_pem(other_cas).decode(), name, ())
 
     def _pin(self, presented: Sequence[bytes], name: str, roots: Sequence[x509.Certificate]) -> Anchor:
-        from souverix.trust.anchors import get_ca_refs, verify_server
-        from souverix.trust.certificates import iter_issuers, parse_pem
-
         with self._file.update() as pins:
             old_generations = pins.get_generations()
             if self._material.chain_pem:
@@ -154,8 +147,6 @@ class ContextVerifier:
 
 
 def _is_federation_root(ca: x509.Certificate) -> bool:
-    from souverix.trust.certificates import certificate_identity
-
     try:
         certificate_identity(ca)
     except CertificateRejected, ValueError:

@@ -14,16 +14,28 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TextIO
+from typing import Any, TextIO
 
 from souverix.client.contexts import SCHEDULE_FILE, Context, ContextsFile
 from souverix.client.errors import BadInput, ClientError
 from souverix.client.pin_files import find_context_pins
 from souverix.trust.ca_pins import CaRef
-
-if TYPE_CHECKING:
-    from souverix.trust.files import Credentials
-    from souverix.v1.trust_pb2 import CaReference, TrustBundle
+lazy from souverix.trust.ca import EARLIEST_RENEWAL_FRACTION, compute_renewal_time, new_csr
+lazy from souverix.trust.certificates import MAX_CHAIN_LENGTH, parse_der
+lazy from souverix.trust.errors import TrustError
+lazy from souverix.trust.files import Credentials, TrustFiles, write_identity
+lazy from souverix.trust.identity import Kind
+lazy from souverix.trust.keys import new_tls_key
+lazy from souverix.trust.renewal import sign
+lazy from souverix.trust.root_ca_rotation import (
+    apply_trust_bundle,
+    must_renew,
+    summarize_installed_trust,
+    write_credentials,
+)
+lazy from souverix.v1 import enrollment_pb2
+lazy from souverix.v1.rotation_pb2 import GetTrustBundleRequest
+lazy from souverix.v1.trust_pb2 import CaReference, TrustBundle
 
 #: Maximum interval between checks. A failing renewal delays at most one command per interval.
 CHECK_INTERVAL_S = 3600.0
@@ -68,8 +80,6 @@ class Renewer:
 
     def renew(self) -> Credentials:
         """Renews the certificate now. Raises `ClientError`, `TrustError`."""
-        from souverix.trust.files import TrustFiles
-
         if not self._context.tls:
             raise BadInput("only certificates in a TLS directory can be renewed", "specify the directory with `tls`")
         with _lock_schedule_file(self._directory, wait=True):
@@ -80,9 +90,6 @@ class Renewer:
 
         Returns whether the credentials or a downstream CA changed. Failures are reported through `warn`.
         """
-        from souverix.trust.errors import TrustError
-        from souverix.trust.files import TrustFiles
-
         if not self._context.tls:
             return False
         files = TrustFiles.in_directory(self._directory)
@@ -106,9 +113,6 @@ class Renewer:
 
         Returns whether a CA has a new generation, and false if the request fails.
         """
-        from souverix.trust.errors import TrustError
-        from souverix.v1.rotation_pb2 import GetTrustBundleRequest
-
         if not self._context.tls:
             return False
         try:
@@ -119,11 +123,6 @@ class Renewer:
 
     def _check_certificate(self, warn: Callable[[str], None]) -> float:
         """Applies CA rotations and renews a user certificate that is due. Returns the seconds until the next check."""
-        from souverix.trust.ca import compute_renewal_time
-        from souverix.trust.errors import TrustError
-        from souverix.trust.files import TrustFiles
-        from souverix.trust.identity import Kind
-
         files, now = TrustFiles.in_directory(self._directory), datetime.now(UTC)
         try:
             credentials = files.read()
@@ -162,15 +161,6 @@ class Renewer:
 
         Returns whether a downstream CA has a new generation. Raises `ClientError` or `TrustError`.
         """
-        from souverix.trust.files import TrustFiles
-        from souverix.trust.root_ca_rotation import (
-            apply_trust_bundle,
-            must_renew,
-            summarize_installed_trust,
-            write_credentials,
-        )
-        from souverix.v1.rotation_pb2 import GetTrustBundleRequest
-
         with suppress(BadInput):  # Any controller can provide roots and chains.
             context = _find_issuer_context(context, credentials)
         has_new_pins = False
@@ -193,8 +183,6 @@ class Renewer:
         The CAs are ranked under the sender's own, so that a thief's claims end with its replacement. The sender is
         known only if its pin was the same before and after the call.
         """
-        from souverix.trust.certificates import MAX_CHAIN_LENGTH
-
         file, server = find_context_pins(context)
         for _ in range(2):
             before = file.read().anchors.get(server)
@@ -217,13 +205,6 @@ class Renewer:
 
     def _renew(self, context: Context, credentials: Credentials) -> Credentials:
         """Generates a key, requests a certificate for it and stores both. Raises `ClientError`, `TrustError`."""
-        from souverix.trust.ca import new_csr
-        from souverix.trust.certificates import parse_der
-        from souverix.trust.files import Credentials, write_identity
-        from souverix.trust.keys import new_tls_key
-        from souverix.trust.renewal import sign
-        from souverix.v1 import enrollment_pb2
-
         # Renewals are rate limited, so prove that the file can be replaced before requesting a certificate.
         write_identity(self._directory, credentials.key_pem, credentials.certificates)
         key = new_tls_key()
@@ -251,8 +232,6 @@ class Renewer:
 
 
 def _compute_due_in_s(credentials: Credentials) -> float:
-    from souverix.trust.ca import EARLIEST_RENEWAL_FRACTION, compute_renewal_time
-
     return compute_renewal_time(credentials.leaf, EARLIEST_RENEWAL_FRACTION).timestamp() - time.time()
 
 

@@ -60,11 +60,11 @@ from souverix.formatting import (
     is_node_unreachable,
 )
 
+# Imported lazily, so that the overview page does not have to wait for the CLI commands to load.
+lazy from souverix.console.resources.pages import show_resources
+
 
 async def _show_resource_page(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> PageView:
-    # Imported lazily, so that the overview page does not have to wait for the CLI commands to load.
-    from souverix.console.resources.pages import show_resources
-
     return await show_resources(client, path, query)
 
 

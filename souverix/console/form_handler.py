@@ -12,6 +12,11 @@ from souverix.client import AsyncClient
 from souverix.console.catalog import ACTIONS, EDITOR_TITLES
 from souverix.console.forms.action import Form, FormResponse
 
+# Imported lazily, so that the overview page does not have to wait for the CLI commands to load.
+lazy from souverix.console.forms.submission import FormSubmission
+lazy from souverix.console.resources.actions import build_resource_action
+lazy from souverix.console.resources.policy_editor import PolicyEditor
+
 #: Number of responses cached to handle double clicks and reloads. The controller deduplicates older submissions by
 #: request ID.
 MAX_CACHED_RESPONSES = 16
@@ -49,11 +54,6 @@ class FormHandler:
         Raises:
             ClientError: If the form's targets are invalid or cannot be read.
         """
-        # Imported lazily, so that the overview page does not have to wait for the CLI commands to load.
-        from souverix.console.forms.submission import FormSubmission
-        from souverix.console.resources.actions import build_resource_action
-        from souverix.console.resources.policy_editor import PolicyEditor
-
         action = ACTIONS.get(name) or build_resource_action(name)
         if action is None and name not in EDITOR_TITLES:
             return None

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from datetime import UTC, datetime
 from typing import Any, Protocol
+lazy import http.client
 
 import grpc
 import grpc.aio
@@ -331,8 +332,6 @@ def connect(route: Route, timeout_s: float) -> socket.socket:
     """Opens a blocking TCP connection over a route. Raises `OSError`."""
     if route.proxy is None:
         return socket.create_connection(split_host_port(route.target), timeout_s)
-    import http.client
-
     tunnel = http.client.HTTPConnection(*split_host_port(route.proxy.address), timeout=timeout_s)
     authorization = route.proxy.authorization
     headers = {"Proxy-Authorization": authorization} if authorization else {}

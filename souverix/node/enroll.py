@@ -21,6 +21,10 @@ from souverix.tpm.errors import TpmError
 from souverix.trust.certificates import fingerprint as fingerprint_of
 from souverix.trust.files import IDENTITY_FILE, TrustFiles
 
+# Imported lazily to reduce the running agent's memory usage.
+lazy from souverix.node.link.tpm_enrollment import enroll_by_tpm
+lazy from souverix.tpm.device import DEFAULT_PATH
+
 DEFAULT_WAIT_S = 3600.0
 """Default time that `enroll` waits for approval, long enough to contact an operator."""
 
@@ -163,10 +167,6 @@ def ensure_tpm_certificate(
 
     Raises OperatorActionRequired, JoinRejected, JoinUnavailable, StateUnavailable, TrustError.
     """
-    # Imported lazily to reduce the running agent's memory usage.
-    from souverix.node.link.tpm_enrollment import enroll_by_tpm
-    from souverix.tpm.device import DEFAULT_PATH
-
     paths = TrustFiles.in_directory(directory)
     credentials = paths.read() if paths.certificate.exists() and not (replace and pinned_roots) else None
     if credentials and settings.node not in ("", credentials.identity.name):

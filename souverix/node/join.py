@@ -34,6 +34,9 @@ from souverix.trust.files import Credentials, TrustFiles
 from souverix.trust.root_ca_rotation import must_renew
 from souverix.v1 import enrollment_pb2
 
+# Imported lazily to reduce the running agent's memory usage.
+lazy from souverix.trust.evidence.pins import read_pins
+
 UNIT = "souverix-node"
 UPDATES_UNIT = "souverix-updates"
 
@@ -183,9 +186,6 @@ def join(
 
 def _read_pins(file: Path) -> bytes:
     """Validates a pins file and returns its content. Raises SettingsInvalid."""
-    # Imported lazily to reduce the running agent's memory usage.
-    from souverix.trust.evidence.pins import read_pins
-
     try:
         text = file.read_bytes()
         read_pins(text)

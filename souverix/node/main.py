@@ -34,6 +34,9 @@ from souverix.settings.commands import DeferredCommand, DeferringGroup
 from souverix.settings.options import combined, option
 from souverix.trust.channels import tpm_channel_count
 
+# Imported lazily to save agent memory.
+lazy from souverix.node.relay.process import run_relay
+
 if "GRPC_VERBOSITY" not in os.environ:
     os.environ["GRPC_VERBOSITY"] = "ERROR"  # grpc reads this once, on import
 
@@ -225,8 +228,6 @@ def relay(config: Path | None, log_level: str, **options: Any) -> None:
       souverix-node run --node edge-7 --controller 127.0.0.1:7600 --state-dir /var/lib/souverix-node
     """
     set_up_logs(log_level)
-    from souverix.node.relay.process import run_relay  # Imported lazily to save agent memory.
-
     asyncio.run(run_relay(load_settings(config, options, *RELAY_REQUIRES)))
 
 

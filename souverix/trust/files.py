@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from cryptography import x509
 
@@ -39,8 +38,11 @@ from souverix.trust.keys import MAX_KEY_BYTES, TlsKey, is_encrypted, read_tls_ke
 from souverix.trust.keys import to_pem as key_to_pem
 from souverix.trust.lineage import get_lineage
 
-if TYPE_CHECKING:
-    from souverix.tpm.keys import NodeKeys
+# Imported lazily to save memory without a TPM.
+lazy from souverix.tpm.keys import NodeKeys
+
+#: A dataclass evaluates the annotations of its fields, which would trigger the lazy import, but not an alias.
+type _TpmKeys = NodeKeys
 
 #: The private key and certificate chain, leaf first and without the root.
 IDENTITY_FILE = "identity.pem"
@@ -68,7 +70,7 @@ class Credentials:
     certificates: tuple[x509.Certificate, ...]
     roots: tuple[x509.Certificate, ...]
     #: The node's TPM keys, which include `key`, or None if the key is stored in a file.
-    tpm_keys: NodeKeys | None = field(default=None, repr=False, compare=False)
+    tpm_keys: _TpmKeys | None = field(default=None, repr=False, compare=False)
 
     @property
     def leaf(self) -> x509.Certificate:
@@ -186,8 +188,6 @@ def parse_tpm_keys(path: Path, pem: bytes) -> NodeKeys | None:
     """Parses any wrapped TPM keys in a file's contents, without accessing the TPM. Raises `FilesUnusable`."""
     if b"-----BEGIN SOUVERIX TPM" not in pem:
         return None
-    from souverix.tpm.keys import NodeKeys  # Imported lazily to save memory without a TPM.
-
     try:
         return NodeKeys.from_pem(pem)
     except ValueError as error:

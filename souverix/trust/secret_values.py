@@ -13,22 +13,25 @@ import hashlib
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import rfc8785
 
+# Imported lazily because it uses 10 MB of memory, and the updater service rarely needs it.
+lazy from cryptography.exceptions import InvalidTag
+lazy from cryptography.hazmat.primitives import hpke
+lazy from cryptography.hazmat.primitives.asymmetric import ec, x25519
+lazy from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+lazy from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
 from souverix.trust.errors import SecretNotDelivered, SecretUnreadable
+lazy from souverix.trust.documents import Json
 
-if TYPE_CHECKING:
-    from cryptography.hazmat.primitives.asymmetric import ec
-    from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+type PublicKey = X25519PublicKey | ec.EllipticCurvePublicKey
+type PrivateKey = X25519PrivateKey | ec.EllipticCurvePrivateKey
+#: A single key, or the current key followed by previous keys.
+type Keys = PrivateKey | tuple[PrivateKey, ...]
 
-    from souverix.trust.documents import Json
-
-    PublicKey = X25519PublicKey | ec.EllipticCurvePublicKey
-    PrivateKey = X25519PrivateKey | ec.EllipticCurvePrivateKey
-    #: A single key, or the current key followed by previous keys.
-    Keys = PrivateKey | tuple[PrivateKey, ...]
 
 #: Public key sizes: raw X25519, and an uncompressed P-256 point.
 X25519_BYTES: Final = 32
@@ -54,8 +57,6 @@ SecretFields = dict[str, "SecretFields"]
 
 def decode_public_key(data: bytes) -> PublicKey:
     """Parses a node's raw public key, inferring the key type from its length. Raises ValueError."""
-    from cryptography.hazmat.primitives.asymmetric import ec, x25519
-
     if len(data) == P256_BYTES:
         return ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), data)
     return x25519.X25519PublicKey.from_public_bytes(data)
@@ -65,8 +66,6 @@ def encode_public_key(key: PublicKey) -> bytes:
     """Encodes a public key in the raw format that nodes publish."""
     if hasattr(key, "public_bytes_raw"):
         return bytes(key.public_bytes_raw())
-    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
-
     return key.public_bytes(Encoding.X962, PublicFormat.UncompressedPoint)
 
 
@@ -222,8 +221,6 @@ def _select_key(text: str, keys: Keys) -> PrivateKey:
 
 
 def _decrypt_value(text: str, keys: Keys, path: SecretPath) -> Json:
-    from cryptography.exceptions import InvalidTag
-
     key = _select_key(text, keys)
     field_path, own_id = ".".join(path), encryption_key_id(key.public_key())
     key_id, _, ciphertext = text.removeprefix(PREFIX).partition(":")
@@ -251,9 +248,6 @@ def _decrypt_value(text: str, keys: Keys, path: SecretPath) -> Json:
 
 def hpke_suite(key: PublicKey | None = None) -> Any:
     """Returns the HPKE cipher suite for a key, defaulting to X25519."""
-    # Imported lazily because it uses 10 MB of memory, and the updater service rarely needs it.
-    from cryptography.hazmat.primitives import hpke
-
     kem = hpke.KEM.P256 if hasattr(key, "curve") else hpke.KEM.X25519
     return hpke.Suite(kem, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
 

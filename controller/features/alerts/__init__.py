@@ -6,6 +6,9 @@ from controller.features.attention.feed import AttentionFeed
 from controller.rpc.host import Host
 from controller.telemetry.catalogue import RECONCILE_ERRORS
 
+# Imported lazily, so that controllers without webhooks do not load the HTTP client.
+lazy from controller.features.alerts.webhooks import Webhook
+
 
 def install(host: Host) -> None:
     """Starts the configured exports. Webhooks require the `attention` feature.
@@ -17,9 +20,6 @@ def install(host: Host) -> None:
     if config.audit_receiver is not None:
         exports.append(AuditExport(replica, config.audit_receiver))
     if config.webhooks:
-        # Imported lazily, so that controllers without webhooks do not load the HTTP client.
-        from controller.features.alerts.webhooks import Webhook
-
         exports += (Webhook(replica, host.get(AttentionFeed), section) for section in config.webhooks)
     for export in exports:
         supervised_export = SupervisedExport(export, replica.telemetry.instrument(RECONCILE_ERRORS))

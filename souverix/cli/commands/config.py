@@ -23,6 +23,10 @@ from souverix.files import write_durably
 from souverix.settings.options import option
 from souverix.v1 import access_pb2, controller_pb2, domain_pb2
 
+# Imported lazily, because `cryptography` takes longer to load than the other commands take to run.
+lazy from souverix.trust.certificates import find_trust_domain, parse_pem
+lazy from souverix.trust.identity import get_domain_dns_name
+
 #: The context fields that contain file paths.
 _PATH_FIELDS = ("tls", "cert", "key", "ca", "token_file")
 _COLUMNS: dict[str, str] = {
@@ -208,10 +212,6 @@ def set_context(session: Session, name: str, domain: str | None) -> None:
 
 def _derive_server_name(session: Session, domain_id: str) -> str:
     """Returns the server name of a domain's controller, using the selected context. Raises `BadInput`, `ApiError`."""
-    # Imported lazily, because `cryptography` takes longer to load than the other commands take to run.
-    from souverix.trust.certificates import find_trust_domain, parse_pem
-    from souverix.trust.identity import get_domain_dns_name
-
     source = get_active_context_name(session.context_name)
     if not source:
         raise BadInput("--domain needs an existing context", "select one with --context, or pass --server-name")

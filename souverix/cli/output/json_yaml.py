@@ -5,8 +5,13 @@ import json
 from itertools import islice
 from typing import Any
 
+# Imported lazily: table output does not need YAML.
+lazy import yaml
+
 from souverix.cli.output.document_values import parse_exact_integer
 from souverix.client.errors import BadInput
+lazy from souverix.cli.output.yaml_dialect import Loader
+lazy from souverix.cli.output.yaml_writer import dump_yaml
 
 
 def read_document_text(text: str, source: str) -> Any:
@@ -25,10 +30,6 @@ def read_documents_text(text: str, source: str) -> list[Any]:
         pass  # Not JSON, so try YAML.
     except ValueError as error:
         raise BadInput(f"{source} is not valid JSON: {error}") from error
-    import yaml  # Imported lazily: table output does not need YAML.
-
-    from souverix.cli.output.yaml_dialect import Loader
-
     try:
         # Parse from a stream. For string input, PyYAML's errors quote the line, which may contain a secret.
         return list(yaml.load_all(io.StringIO(text), Loader=Loader))
@@ -41,10 +42,6 @@ def find_field_line(text: str, document_number: int, path: str) -> int:
 
     `text` must be valid for `read_documents_text`. Documents and lines are numbered from 1.
     """
-    import yaml  # Imported lazily.
-
-    from souverix.cli.output.yaml_dialect import Loader
-
     try:
         # JSON can be indented with tabs, which YAML forbids.
         node = next(islice(yaml.compose_all(text.replace("\t", " "), Loader), document_number - 1, None), None)
@@ -84,8 +81,6 @@ def read_flag_value(text: str, source: str) -> Any:
 
 def write_yaml(value: Any) -> str:
     """Formats a value as YAML without a trailing newline. The result round-trips through `read_document_text`."""
-    from souverix.cli.output.yaml_writer import dump_yaml  # Imported lazily.
-
     return dump_yaml(value)
 
 

@@ -12,13 +12,20 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import lru_cache
-from typing import IO, TYPE_CHECKING, Any, TextIO
+from typing import IO, Any, TextIO
+
+# Imported lazily: rarely needed.
+lazy import csv
 
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 from rich.cells import cell_len, chop_cells
 from rich.style import Style
 from rich.text import Span, Text
+lazy from rich.console import RenderableType
+
+# Imported lazily: few commands show progress.
+lazy from rich.progress import BarColumn, Progress, ProgressColumn, TaskProgressColumn, TextColumn, TimeElapsedColumn
 
 from souverix.cli.global_options import LIST_FORMATS, Format
 from souverix.cli.output.json_yaml import write_yaml
@@ -26,10 +33,6 @@ from souverix.cli.output.stream import Stream
 from souverix.cli.output.table import EMPTY_CELL, RenderedCell, Table, Wide, get_key_columns
 from souverix.client.errors import ApiError, ClientError
 from souverix.formatting import normalize_numbers
-
-if TYPE_CHECKING:
-    from rich.console import RenderableType
-    from rich.progress import Progress, ProgressColumn
 
 # Wide enough that rich never truncates or wraps a result. The `table` module fits tables to the terminal.
 RESULT_WIDTH = 100_000
@@ -294,14 +297,6 @@ class Output:
 
     def progress(self, *columns: ProgressColumn) -> Progress:
         """Returns a progress bar on stderr. It is visible only on a terminal."""
-        from rich.progress import (  # Imported lazily: few commands show progress.
-            BarColumn,
-            Progress,
-            TaskProgressColumn,
-            TextColumn,
-            TimeElapsedColumn,
-        )
-
         return Progress(
             TextColumn("{task.description}", markup=False),
             *(columns or (BarColumn(), TaskProgressColumn(), TimeElapsedColumn())),
@@ -312,8 +307,6 @@ class Output:
 
     def busy(self, text: str) -> AbstractContextManager[object]:
         """Returns an activity indicator on stderr, for a wait of unknown length. It is visible only on a terminal."""
-        from rich.progress import TimeElapsedColumn  # Imported lazily.
-
         progress = self.progress(TimeElapsedColumn())
         progress.add_task(escape_unprintable(text), total=None)
         return progress
@@ -325,8 +318,6 @@ class Output:
 
 
 def _write_csv(file: IO[str], rows: Iterable[Sequence[str]]) -> None:
-    import csv  # Imported lazily: rarely needed.
-
     csv.writer(file, lineterminator="\n").writerows(rows)
 
 

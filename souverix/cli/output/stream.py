@@ -1,12 +1,10 @@
 """An output stream that loads rich's console only if it is needed, because pipes and files take plain text."""
 
 from functools import cached_property
-from typing import TYPE_CHECKING, TextIO
+from typing import TextIO
 
 from rich.text import Text
-
-if TYPE_CHECKING:
-    from rich.console import Console
+lazy from rich.console import Console
 
 
 class Stream:
@@ -27,8 +25,6 @@ class Stream:
     @cached_property
     def console(self) -> Console:
         """The rich console that writes to the file."""
-        from rich.console import Console
-
         return Console(
             file=self.file,
             force_terminal=self.is_terminal,

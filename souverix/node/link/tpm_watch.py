@@ -15,6 +15,9 @@ from souverix.tpm.errors import TpmError
 from souverix.trust.channels import tpm_channel_count
 from souverix.trust.errors import TrustError
 
+# Imported lazily to save memory in agents without a TPM.
+lazy from souverix.node.link.tpm_enrollment import TpmEnrollment, lock_enrollment, read_pending_keys
+
 POLL_S = 30.0
 """Poll interval in seconds. It doubles after each unsuccessful enrollment attempt, up to `MAX_PAUSE_S`."""
 
@@ -75,9 +78,6 @@ class TpmWatch:
 
     async def _enroll(self) -> bool:
         """Makes one enrollment attempt. Returns False if approval is still pending."""
-        # Imported lazily to save memory in agents without a TPM.
-        from souverix.node.link.tpm_enrollment import TpmEnrollment, lock_enrollment, read_pending_keys
-
         if not self.enrollment:
             raise JoinUnavailable("no enrollment listener is configured; set --enrollment HOST:PORT")
         old_credentials = self.certificate.current()

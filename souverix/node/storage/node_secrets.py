@@ -13,10 +13,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import quote
 
 import rfc8785
+lazy from cryptography.exceptions import InvalidTag
+lazy from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from souverix.files import sync_directory
 from souverix.node.storage.agent_files import AgentFiles
@@ -25,10 +27,11 @@ from souverix.settings.escaping import escape_for_env_file, escape_for_shell
 from souverix.settings.stored import from_stored_table
 from souverix.trust import secret_values
 from souverix.trust.errors import SecretNotDelivered, SecretUnreadable, TrustError
+lazy from souverix.trust.documents import Json
+lazy from souverix.trust.files import write_file
 
-if TYPE_CHECKING:
-    from souverix.trust.documents import Json
-    from souverix.trust.keys import EncryptionKey
+# Imported lazily, because the updater service rarely needs it.
+lazy from souverix.trust.keys import EncryptionKey, read_encryption_key, to_pem
 
 KEY_FILE = "secrets.key"
 
@@ -87,8 +90,6 @@ class WrappedKeys:
         Raises ValueError if they are not the expected keys, because another user could create the tmpfs file first
         after a reboot.
         """
-        from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
-
         key_size = secret_values.X25519_BYTES
         offsets = range(0, len(key_bytes), key_size)[:MAX_LOCAL_KEYS]
         keys = tuple(X25519PrivateKey.from_private_bytes(key_bytes[offset : offset + key_size]) for offset in offsets)
@@ -171,8 +172,6 @@ class NodeSecrets:
 
     def decrypt_local(self, text: str) -> Any:
         """Decrypts a value encrypted with `encrypt_local`. Raises SecretUnreadable."""
-        from cryptography.exceptions import InvalidTag
-
         for key in self.keys():
             with suppress(InvalidTag, ValueError):
                 data = base64.b64decode(text)
@@ -358,19 +357,11 @@ class NodeSecrets:
             sync_directory(self.state_dir)
 
     def _load_or_create(self, name: str) -> EncryptionKey:
-        from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
-
-        from souverix.trust.files import write_file
-        from souverix.trust.keys import to_pem
-
         if not (file := self.state_dir / name).exists():
             write_file(file, to_pem(X25519PrivateKey.generate()), private=True)
         return self._read_key(name)
 
     def _read_key(self, name: str = KEY_FILE) -> EncryptionKey:
-        # Imported lazily, because the updater service rarely needs it.
-        from souverix.trust.keys import read_encryption_key
-
         try:
             return read_encryption_key(self._files.read(name))
         except (OSError, TrustError) as error:

@@ -19,6 +19,10 @@ from souverix.tunnels.endpoint import Endpoint, local_socket
 from souverix.tunnels.frames import TunnelError, TunnelStream
 from souverix.v1.tunnel_pb2 import TunnelRequest
 
+# Imported lazily, because most agents never stream logs.
+lazy from souverix.node.tunnels.log_reading import stream_command_output
+lazy from souverix.node.tunnels.log_sources import build_log_command
+
 MAX_TUNNELS = 16
 """Maximum number of tunnels per node. A browser opens six connections to one port."""
 
@@ -86,10 +90,6 @@ class NodeTunnels:
             await Endpoint(upstream, local_io).run()
 
     async def _send_log(self, request: TunnelRequest, upstream: TunnelStream) -> None:
-        # Imported lazily, because most agents never stream logs.
-        from souverix.node.tunnels.log_reading import stream_command_output
-        from souverix.node.tunnels.log_sources import build_log_command
-
         command = await asyncio.to_thread(build_log_command, self._settings, request)
         async with stream_command_output(command, self._secrets.mask) as local_io:
             await Endpoint(upstream, local_io).run()

@@ -29,6 +29,9 @@ from souverix.node.updates.updater import EXIT_REJECTED, MAX_REASON_CHARS, CallR
 from souverix.node.updates.verification import ReleaseRejected
 from souverix.settings.applications import MAX_APPLICATIONS, PURGED, REMOVALS
 
+# Imported lazily to save memory on nodes without applications.
+lazy from souverix.manifest.archive import read_archive
+
 
 class ApplicationRunner(UpdaterRunner):
     """Runs an application's updater with the settings from each release's manifest."""
@@ -135,9 +138,6 @@ class ApplicationRunner(UpdaterRunner):
         """Reads the setup from the manifest of an admitted release. Raises ValueError or `ReleaseRejected`."""
         if not desired_target.payload or desired_target.image_id:
             raise ValueError(f"version {desired_target.version} requires an artifact that is a tar archive")
-        # Imported lazily to save memory on nodes without applications.
-        from souverix.manifest.archive import read_archive
-
         with self._work.payload_file(desired_target).open("rb") as archive:
             manifest = release.manifest if (release := read_archive(archive)) else None
         if manifest is None or (manifest.component, manifest.updater) != (self._name, updater):

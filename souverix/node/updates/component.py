@@ -67,6 +67,9 @@ from souverix.node.updates.verification import ReleaseGate, ReleaseRejected, Ver
 from souverix.node.updates.work_directory import PayloadUnusable, WorkDirectory
 from souverix.trust.errors import SecretUnreadable
 
+# Imported lazily to save memory.
+lazy from souverix.node.updates.config_files.wiping import wipe_config_files
+
 CHECK_INTERVAL_S = 1.0
 """Interval between inspections while a component starts."""
 
@@ -157,9 +160,6 @@ class Component:
     def _erase(self) -> None:
         """Erases the work directory. A wipe, unlike a lost state directory, also deletes the configuration files."""
         if (self._agent_files.state_dir / WIPE_FILE).exists():
-            # Imported lazily to save memory.
-            from souverix.node.updates.config_files.wiping import wipe_config_files
-
             wipe_config_files(self._settings, self._work.generations)
         self._work.erase()
 

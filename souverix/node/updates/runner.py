@@ -8,7 +8,6 @@ from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from types import MappingProxyType
-from typing import TYPE_CHECKING
 
 from souverix.node.logs import EventLog
 from souverix.node.storage.agent_files import AgentFiles
@@ -36,9 +35,10 @@ from souverix.node.updates.work_directory import ImageRejected, PayloadUnusable,
 from souverix.settings.config_files import FILES_KEY, MANIFEST_FILE
 from souverix.trust.errors import SecretNotDelivered, SecretUnreadable
 from souverix.trust.secret_values import PREFIX
+lazy from souverix.node.updates.config_files.directory import Directory
 
-if TYPE_CHECKING:
-    from souverix.node.updates.config_files.generations import ConfigFiles
+# Imported lazily to save memory on nodes that do not use templates.
+lazy from souverix.node.updates.config_files.generations import ConfigFiles
 
 INSPECT_TIMEOUT_S = 30.0
 """Timeout for an inspection or a hook."""
@@ -135,8 +135,6 @@ class UpdaterRunner:
         """Moves secret files to tmpfs if they were written manually, or before the node's keys moved to a TPM."""
         if (secret_directory := self._work.secret_directory) is None:
             return
-        from souverix.node.updates.config_files.directory import Directory
-
         # A container needs an additional mount to resolve the symlinks.
         needs_restart = self._settings.program.name in ("podman", "compose")
         if files is not None:
@@ -255,9 +253,6 @@ class UpdaterRunner:
         has_manifest = release_dir is not None and os.path.lexists(release_dir / MANIFEST_FILE)
         if not (has_manifest or f'"{FILES_KEY}":' in config or self._work.generations.exists()):
             return None
-        # Imported lazily to save memory on nodes that do not use templates.
-        from souverix.node.updates.config_files.generations import ConfigFiles
-
         return ConfigFiles(self._settings, self._work.generations, self._work.secret_directory)
 
     def _stage_files(

@@ -15,6 +15,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO, Final
 
+# Imported lazily, because most agents never run a hook.
+lazy import ctypes
+
 from souverix.node.logs import EventLog
 from souverix.node.updates.file_list import FileChecker, FileList
 from souverix.node.updates.records import Measurement
@@ -178,8 +181,6 @@ def _memory_file() -> IO[bytes]:
     This calls libc directly, because Python builds for old glibc versions, such as conda-forge's, lack
     `os.memfd_create`.
     """
-    import ctypes  # Imported lazily, because most agents never run a hook.
-
     descriptor = ctypes.CDLL(None, use_errno=True).memfd_create(b"output", _MFD_CLOEXEC)
     if descriptor < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))

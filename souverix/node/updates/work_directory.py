@@ -12,7 +12,7 @@ import subprocess
 import sys
 from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO
+from typing import BinaryIO
 
 from souverix.files import list_temporary_files, write_durably
 from souverix.node.host.secure_erase import erase, replace_with_symlink
@@ -24,8 +24,8 @@ from souverix.node.updates.pin_files import VERIFICATION_DIRECTORY
 from souverix.node.updates.records import Target
 from souverix.node.updates.updater import EXIT_REJECTED, MAX_REASON_CHARS
 
-if TYPE_CHECKING:
-    from souverix.node.updates.config_files.secret_directory import SecretDirectory
+# Imported lazily to save memory on nodes without a TPM.
+lazy from souverix.node.updates.config_files.secret_directory import SecretDirectory
 
 UPDATER_DIRECTORY = "files"
 
@@ -67,9 +67,6 @@ class WorkDirectory:
         if self.secret_directory is not None:
             self.secret_directory.open()
             return
-        # Imported lazily to save memory on nodes without a TPM.
-        from souverix.node.updates.config_files.secret_directory import SecretDirectory
-
         directory = SecretDirectory(self._on_tmpfs, self.secrets_copy, NodeSecrets(self._state_dir))
         directory.open()
         if self.config_file.exists() and not self.config_file.is_symlink():

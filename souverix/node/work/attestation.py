@@ -29,6 +29,9 @@ from souverix.trust.agent_proofs import NOT_INSPECTED, SOFTWARE_SCHEME, Attester
 from souverix.trust.errors import FilesUnusable
 from souverix.trust.files import Credentials, write_file
 
+# Imported lazily to save memory on nodes without a TPM.
+lazy from souverix.node.work.tpm_quote import quote
+
 KEY_FILE = "attestation.key"
 
 #: Retry delays for an unavailable TPM. Their sum fits within a challenge's 30 s lifetime.
@@ -134,9 +137,6 @@ class Attestations:
         if keys is None:
             await asyncio.to_thread(sign, self.key_file, attester, statement)
             return
-        # Imported lazily to save memory on nodes without a TPM.
-        from souverix.node.work.tpm_quote import quote
-
         log_file = Path(self.settings.boot_log)
         await keys.tpm.run(partial(quote, keys.attestation, attester, statement, log_file, known_boot_digest))
 

@@ -4,6 +4,9 @@ import io
 from collections.abc import Sequence
 from pathlib import Path
 
+# Imported lazily to save 0.4 MiB in most agents.
+lazy import tarfile
+
 from souverix.diagnosis.logs import read_log_tail
 from souverix.files import write_durably
 from souverix.node.errors import CommandRejected, DiskUnwritable
@@ -34,8 +37,6 @@ class CollectedLogs:
         """
         if not self._sources:
             raise CommandRejected("no logs are configured on this node; set `logs` in the agent's configuration file")
-        import tarfile  # Imported lazily to save 0.4 MiB in most agents.
-
         archive = io.BytesIO()
         with tarfile.open(fileobj=archive, mode="w:gz") as tar:
             for source in self._sources:

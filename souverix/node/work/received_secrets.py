@@ -7,7 +7,6 @@ import asyncio
 import json
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from souverix.agent.v1.action_pb2 import ResolvedConfig
 from souverix.node.clock import wait_for_any
@@ -22,8 +21,8 @@ from souverix.trust.files import Credentials
 from souverix.trust.secret_messages import MAX_SECRET_BYTES, MAX_SECRETS, declared_secrets
 from souverix.trust.secret_values import SecretPath, compute_secret_id, iter_secrets, parse_key_name
 
-if TYPE_CHECKING:
-    from souverix.node.storage.tpm_secrets import TpmSecrets
+# Imported lazily to save memory on nodes without a TPM.
+lazy from souverix.node.storage.tpm_secrets import TpmSecrets
 
 CHECK_INTERVAL_S = 5.0
 """Interval for detecting key changes and for retrying a failed TPM."""
@@ -123,9 +122,6 @@ class ReceivedSecrets:
         keys = self._credentials().tpm_keys if self._credentials else None
         if keys is None:
             return None
-        # Imported lazily to save memory on nodes without a TPM.
-        from souverix.node.storage.tpm_secrets import TpmSecrets
-
         return TpmSecrets(self._state_dir, self._secrets_directory, keys.secrets)
 
     def _configurations_in_use(self) -> list[str]:

@@ -48,6 +48,9 @@ from souverix.trust.errors import TrustError
 from souverix.trust.keys import sign_with_tls_key
 from souverix.v1 import lifecycle_pb2
 
+# Imported lazily to save memory.
+lazy from souverix.node.updates.config_files.wiping import wipe_config_files
+
 #: The entries of the state directory that survive a wipe.
 _PRESERVED_FILES: Final = frozenset({WIPE_FILE, FORMAT_FILE, "lock"})
 
@@ -202,9 +205,6 @@ def _delete_files(settings: Settings, order: StoredWipeOrder, state_dir: Path) -
     for marker_file in state_dir.glob(f"{COMPONENTS_DIRECTORY}/*/{RUNNING_FILE}"):
         kill_orphans(marker_file.read_text())  # A running updater could recreate deleted files.
     if not settings.use_updater_service:  # The service deletes the files that it has written.
-        # Imported lazily to save memory.
-        from souverix.node.updates.config_files.wiping import wipe_config_files
-
         for name, component in settings.components.items():
             wipe_config_files(component, state_dir / COMPONENTS_DIRECTORY / name / GENERATIONS_DIRECTORY)
     state_files = [path for path in state_dir.iterdir() if path.name not in _PRESERVED_FILES]

@@ -8,6 +8,10 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
 
+# Imported lazily to keep startup fast.
+lazy from nacl import bindings as sodium
+lazy from nacl.exceptions import CryptoError
+
 PublicKey = ed25519.Ed25519PublicKey | ec.EllipticCurvePublicKey | rsa.RSAPublicKey
 
 #: Shorter keys are considered insecure (NIST SP 800-57).
@@ -59,10 +63,6 @@ def is_signed(key: PublicKey, signature: bytes, message: bytes) -> bool:
         return is_p384 and is_valid_signature(key, signature, message, hashes.SHA384())
     if not isinstance(key, ed25519.Ed25519PublicKey):
         return False
-    # Imported lazily to keep startup fast.
-    from nacl import bindings as sodium
-    from nacl.exceptions import CryptoError
-
     state = sodium.crypto_sign_ed25519ph_state()
     sodium.crypto_sign_ed25519ph_update(state, message)
     try:

@@ -9,6 +9,9 @@ import functools
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
+# Imported lazily: only needed once a feed exists.
+lazy import cvss
+
 #: The number of scored vectors to cache. CVSS 3.1 has 2,592 base vectors.
 SCORE_CACHE_SIZE: Final = 8192
 
@@ -79,8 +82,6 @@ def _parse_level(label: str) -> SeverityLevel:
 
 @functools.lru_cache(SCORE_CACHE_SIZE)
 def _score_vector(kind: str, vector: str) -> SeverityRating | None:
-    import cvss  # Imported lazily: only needed once a feed exists.
-
     parse = {"CVSS_V2": cvss.CVSS2, "CVSS_V3": cvss.CVSS3, "CVSS_V4": cvss.CVSS4}.get(kind)
     if parse is None:
         return None

@@ -18,6 +18,12 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
+# Imported lazily, because loading the validator and schemas would slow down startup.
+lazy from cyclonedx.schema import SchemaVersion
+lazy from cyclonedx.validation.json import JsonStrictValidator
+lazy from jsonschema.exceptions import ValidationError
+lazy from jsonschema.validators import Draft7Validator, extend
+
 from controller.features.supply.sboms import spdx
 from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.dependencies import find_dependents
@@ -333,12 +339,6 @@ def _validate(document: dict[str, Any], spec_version: str) -> None:
 
 @functools.cache
 def _validator(spec_version: str) -> Any:
-    # Imported lazily, because loading the validator and schemas would slow down startup.
-    from cyclonedx.schema import SchemaVersion
-    from cyclonedx.validation.json import JsonStrictValidator
-    from jsonschema.exceptions import ValidationError
-    from jsonschema.validators import Draft7Validator, extend
-
     def unique_items(validator: Any, is_required: bool, items: Any, schema: Any) -> Iterator[Any]:
         if is_required and validator.is_type(items, "array"):
             seen = {json.dumps(item, sort_keys=True) for item in items}

@@ -11,6 +11,12 @@ from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
+lazy import packaging.version
+lazy import semantic_version
+lazy import univers.arch
+lazy import univers.gentoo
+lazy import univers.maven
+
 #: Maximum version length. Comparison time is superlinear in some schemes.
 MAX_VERSION_BYTES: Final = 128
 
@@ -104,38 +110,28 @@ def _apk_key(version: str) -> tuple[tuple[int, ...], ...]:
 
 
 def _alpm_key(version: str) -> Any:
-    from univers.arch import vercmp
-
-    return functools.cmp_to_key(vercmp)(version)
+    return functools.cmp_to_key(univers.arch.vercmp)(version)
 
 
 def _ebuild_key(version: str) -> Any:
-    from univers.gentoo import is_valid, vercmp
-
-    if not is_valid(version):
+    if not univers.gentoo.is_valid(version):
         raise ValueError("invalid ebuild version")
-    return functools.cmp_to_key(vercmp)(version)
+    return functools.cmp_to_key(univers.gentoo.vercmp)(version)
 
 
 def _align_pypi(key: Any, bound: Any) -> Any:
     """Drops the key's local version label if the bound has none (PEP 440)."""
-    from packaging.version import Version
-
-    return key if bound.local or not key.local else Version(key.public)
+    return key if bound.local or not key.local else packaging.version.Version(key.public)
 
 
 def _maven_key(version: str) -> Any:
-    from univers.maven import Version
-
     # "release" means the same as no qualifier (Maven's POM reference, "Version Order Specification").
-    return Version(re.sub(r"(?i)(?<=[.-])release(?=[.-]|$)", "final", version))
+    return univers.maven.Version(re.sub(r"(?i)(?<=[.-])release(?=[.-]|$)", "final", version))
 
 
 def _semver_key(version: str) -> Any:
-    from semantic_version import Version
-
     # Build metadata after "+" is ignored.
-    return Version(version.removeprefix("v")).truncate("prerelease").precedence_key
+    return semantic_version.Version(version.removeprefix("v")).truncate("prerelease").precedence_key
 
 
 _GO_VERSION_PATTERN: Final = re.compile(

@@ -26,6 +26,9 @@ from souverix.payloads.platforms import oci_architecture
 from souverix.settings.options import option
 from souverix.v1 import artifact_pb2, release_pb2, supply_chain_pb2
 
+# Imported lazily, because httpx is slow to load and listing resource kinds imports this module.
+lazy from souverix.cli.images.repository import Repository
+
 #: The maximum length of an artifact ID.
 MAX_ID_LENGTH = 63
 
@@ -72,9 +75,6 @@ def create_image(
     souverixctl create image registry.example.org/plant/gateway:2.0 --domain global
     souverixctl create image oci:./gateway --component-version 2.0 --architecture arm64 --domain region-a
     """
-    # Imported lazily, because httpx is slow to load and listing resource kinds imports this module.
-    from souverix.cli.images.repository import Repository
-
     _ = session.connection  # Report an invalid context before contacting the registry.
     architectures = [oci_architecture(platform.removeprefix("linux/")) for platform in platforms]
     try:
