@@ -55,6 +55,7 @@ help: ## list all targets
 setup: $(INSTALLED) $(GENERATED) ## create .venv with the project (editable) and its development tools
 
 $(VENV):
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15) and "error: Souverix needs Python 3.15 or later with venv; add it to PATH, or set PYTHON")'
 	@echo "Creating .venv ..."
 	@$(PYTHON) -m venv .venv
 

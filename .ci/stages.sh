@@ -20,7 +20,7 @@ install_packages() {
 # Installs what tests/process needs: a browser, SSH, age, HAProxy, ip, rpm, and a software TPM and HSM with their tools.
 set_up_process_tests() {
     install_packages age chromium chromium-headless-shell gnutls-bin haproxy iproute2 jq libtss2-tcti-swtpm0 \
-        opensc openssh-client openssh-server procps python3-venv rpm softhsm2 swtpm swtpm-tools tpm2-tools
+        opensc openssh-client openssh-server procps rpm softhsm2 swtpm swtpm-tools tpm2-tools
     make setup tools
 }
 
