@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from google.protobuf.json_format import ParseDict
 from google.protobuf.message import Message
 from google.protobuf.struct_pb2 import Struct
 
@@ -15,6 +14,7 @@ from souverix.cli.field_errors import PARSE_ERRORS, FieldError, field_errors, it
 from souverix.cli.output.document_values import Secret
 from souverix.cli.output.json_yaml import find_field_line, read_document_text, read_documents_text, read_flag_value
 from souverix.client.errors import BadInput
+from souverix.protojson import parse_message
 from souverix.selections import iter_blank_keys
 from souverix.trust.bounded_files import read_bounded
 
@@ -263,7 +263,7 @@ def parse_into(document: Any, message: Message, location: str, *, merge: bool = 
         if merge and isinstance(message, Struct):
             message.update(document)
         else:
-            ParseDict(document, message)
+            parse_message(document, message)
     except PARSE_ERRORS as error:
         problem = next(field_errors(document, descriptor), FieldError("", str(error)))
         raise BadField(problem.path, f"{location}: {problem.message}") from error

@@ -7,8 +7,10 @@ from collections.abc import Iterator
 from typing import Any, Final, NamedTuple, cast
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
-from google.protobuf.json_format import ParseDict, ParseError
+from google.protobuf.json_format import ParseError
 from google.protobuf.message_factory import GetMessageClass
+
+from souverix.protojson import parse_message
 
 #: The exceptions that `ParseDict` raises for an invalid document.
 PARSE_ERRORS: Final = (ParseError, ValueError, TypeError)
@@ -70,7 +72,7 @@ def iter_empty_sequences(document: Any, message: Descriptor, prefix: str = "") -
 def _is_valid_value(field: FieldDescriptor, value: Any) -> bool:
     message = cast("Descriptor", field.containing_type)
     try:
-        ParseDict({field.name: value}, GetMessageClass(message)())
+        parse_message({field.name: value}, GetMessageClass(message)())
     except PARSE_ERRORS:
         return False
     return True

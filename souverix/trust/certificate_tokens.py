@@ -41,7 +41,7 @@ def sign_token(credentials: Credentials, domain: str, now: datetime) -> str:
     }
     certificate = base64.b64encode(to_der(credentials.leaf)).decode()
     headers = {"typ": _TYPE, "kid": _ISSUER, "x5c": [certificate]}
-    return jwt.encode(claims, credentials.key, _ALGORITHM, headers=headers)
+    return jwt.encode(claims, jwt.Key.load(credentials.key, _ALGORITHM), headers=headers)
 
 
 def extract_token_certificate(token: str) -> bytes | None:

@@ -12,7 +12,6 @@ from typing import Any
 import grpc
 import pytest
 import yaml
-from google.protobuf.json_format import ParseDict
 from rich.cells import cell_len
 
 from controller.features.peers.review import preview as preview_module
@@ -21,6 +20,7 @@ from controller.sync.bundle import dry_run, importer
 from controller.sync.bundle.exporter import BundleExporter
 from souverix.cli.exit_codes import ExitCode
 from souverix.node.updates.updater import CallResult
+from souverix.protojson import parse_message
 from souverix.trust.documents import sha256_digest
 from souverix.trust.secret_values import PREFIX
 from souverix.v1 import controller_pb2, policy_pb2
@@ -74,7 +74,7 @@ def dry_run_text(at: Controller, *arguments: object) -> str:
 def review(at: Controller, files: list[Path]) -> tuple[controller_pb2.ImportPreview, list[Any]]:
     """Returns the preview of some files, and their results as JSON."""
     document = at.ctl("bundle import --dry-run -o json", *files).json
-    return ParseDict(document["preview"], controller_pb2.ImportPreview()), document["results"]
+    return parse_message(document["preview"], controller_pb2.ImportPreview()), document["results"]
 
 
 def review_and_import(sites: Sites, island: Controller) -> str:

@@ -54,7 +54,7 @@ class _UserTokens(InProcess):
             "groups": ["noc"],
         } | claims
         headers = {"kid": "k1", **(header or {})}
-        return jwt.encode(all_claims, key or self._key, "ES256", headers=headers).encode()
+        return jwt.encode(all_claims, jwt.Key.load(key or self._key, "ES256"), headers=headers).encode()
 
     def crafted(self) -> Iterator[bytes]:
         at_s = int(NOW.timestamp())

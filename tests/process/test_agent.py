@@ -20,13 +20,14 @@ from typing import Any
 
 import grpc
 import pytest
-from google.protobuf.json_format import MessageToDict, ParseDict
+from google.protobuf.json_format import MessageToDict
 
 from controller.eventlog.encoding import ChainVerifier
 from controller.pki.signing import Ed25519Signer
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 from souverix.internal.v1 import event_pb2
 from souverix.node.work.event_socket import send_event
+from souverix.protojson import parse_message
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
@@ -81,7 +82,7 @@ class Fleet:
         """Returns the node's local events at the root, oldest first."""
         request = node_pb2.ListEventsRequest(node=NODE, aspects=["local_event"], page_size=1000)
         found = self.root.stub.ListEvents(request, timeout=DEADLINE_S).events
-        return [ParseDict(MessageToDict(e.record.document), observation_pb2.LocalEvent()) for e in reversed(found)]
+        return [parse_message(MessageToDict(e.record.document), observation_pb2.LocalEvent()) for e in reversed(found)]
 
     def signal_agent(self, number: signal.Signals, node: str = NODE) -> None:
         self.federation.processes[f"agent/{node}"].process.send_signal(number)

@@ -24,7 +24,7 @@ from functools import reduce
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from google.protobuf.json_format import MessageToDict, ParseDict
+from google.protobuf.json_format import MessageToDict
 
 from controller.fleet.audit.changes import changes_between, truncate_value
 from controller.fleet.state_view import StateView, exists, find_node_placement
@@ -47,6 +47,7 @@ from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Dot, Key, Origin
 from federation.events.merge import pick_winner
 from souverix.internal.v1 import event_pb2
+from souverix.protojson import parse_message
 from souverix.three_way_merge import Document, Path, merge_documents
 from souverix.v1 import conflict_pb2
 
@@ -211,7 +212,7 @@ async def _describe_resolution(history: _KeyHistory, base: Any, sides: Sequence[
 def _to_document(value: Any) -> Document:
     """Converts a value to a dict of its user-editable fields. Raises `_MergeBlocked` if fields would be lost."""
     document = MessageToDict(value, preserving_proto_field_name=True)
-    if ParseDict(document, type(value)()) != value:
+    if parse_message(document, type(value)()) != value:
         raise _MergeBlocked("a value has fields that this controller version does not support")
     document.pop("config_hash", None)
     # The JSON mapping omits empty maps, but removing the last label must not overlap with adding another one.
@@ -228,7 +229,7 @@ def _to_validated_value(aspect: Aspect, document: Document, base: Any, sides: Se
         _to_document(side.body()) | no_labels != document | no_labels for side in sides
     ):
         raise _MergeBlocked(f"only the labels of {aspect} values can be merged")
-    value = ParseDict(document, aspect.message())
+    value = parse_message(document, aspect.message())
     try:
         check_size(value, "spec")
         check_labels(document.get("labels", {}), "spec")

@@ -5,7 +5,7 @@ events.
 from collections.abc import Iterator
 from typing import Any
 
-from google.protobuf.json_format import MessageToDict, ParseDict
+from google.protobuf.json_format import MessageToDict
 
 from controller.auth.caller import Caller
 from controller.features.nodes.causes import find_causes
@@ -56,6 +56,7 @@ from federation.events.aspects import (
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
 from federation.events.merge import WIN_EXPLANATIONS, Precedence, find_win_reason
+from souverix.protojson import parse_message
 from souverix.v1 import history_pb2, node_pb2
 
 #: The aspects that define a domain's master-of-record.
@@ -137,7 +138,7 @@ class NodeExplanations(ServicePart):
                 raise InvalidField("field", hint)
             path = f"{DESIRED_STATE_PATH}.{GovernedField(VERSION_FIELD, primary_component)}"
         if value is not None:
-            ParseDict(value, reply.value)
+            parse_message(value, reply.value)
         reply.chain.extend(_Explainer(self._replica, location).explain(path))
         return reply
 

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from google.protobuf.json_format import MessageToDict, ParseDict
+from google.protobuf.json_format import MessageToDict
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.client import AsyncClient, BadInput
@@ -20,6 +20,7 @@ from souverix.console.display import (
 )
 from souverix.console.pages.commands import format_action, format_result
 from souverix.console.pages.timelines import StateChange, StatePeriod, TimeAxis
+from souverix.protojson import parse_message
 from souverix.v1 import (
     aspect_names,
     command_pb2,
@@ -329,7 +330,7 @@ def _describe_command(command: command_pb2.Command) -> Entry:
 
 def _parse_document(event: TimelineEvent, message: Any) -> Any:
     """Parses the document of an event's record into `message`, and returns the message."""
-    return ParseDict(MessageToDict(event.record.document), message, ignore_unknown_fields=True)
+    return parse_message(MessageToDict(event.record.document), message, ignore_unknown_fields=True)
 
 
 def summarize_record(record: history_pb2.NodeEvent) -> str:

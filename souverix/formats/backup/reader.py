@@ -7,7 +7,7 @@ from contextlib import closing, contextmanager
 from functools import partial
 from typing import IO, Any, BinaryIO, NamedTuple
 
-from google.protobuf.json_format import Parse, ParseError
+from google.protobuf.json_format import ParseError
 
 from souverix.formats.backup.encryption import MAGIC, decrypt_file
 from souverix.formats.backup.layout import (
@@ -20,6 +20,7 @@ from souverix.formats.backup.layout import (
     BackupEncrypted,
     InvalidBackup,
 )
+from souverix.protojson import parse_message_text
 from souverix.trust.keys import EncryptionKey
 from souverix.v1.backup_pb2 import Backup
 
@@ -60,8 +61,8 @@ class BackupReader:
         self.raw_manifest = self._read_manifest()
         try:
             #: The parsed manifest. It is unverified until all members have been read.
-            self.manifest: Backup = Parse(self.raw_manifest, Backup(), ignore_unknown_fields=True)
-        except (ParseError, UnicodeDecodeError) as error:
+            self.manifest: Backup = parse_message_text(self.raw_manifest, Backup(), ignore_unknown_fields=True)
+        except ParseError as error:
             raise InvalidBackup("the file is not a backup: its manifest cannot be parsed") from error
         if self.manifest.format_version != FORMAT_VERSION:
             raise InvalidBackup(

@@ -11,11 +11,12 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 import rfc8785
-from google.protobuf import json_format, struct_pb2
+from google.protobuf import struct_pb2
 
 from souverix.node.clock import duration
 from souverix.node.scripts.protocol import Capture, Outcome
 from souverix.node.storage.node_secrets import MASK, WITHHELD
+from souverix.protojson import parse_message
 from souverix.v1 import script_pb2
 
 MIN_RESULT_BYTES: Final = 1024
@@ -155,7 +156,7 @@ def _build_json(capture: Capture, masker: _Masker, limit_bytes: int) -> struct_p
     try:
         text = (capture.head + capture.tail).encode("latin-1").decode()
         document = json.loads(text, parse_int=parse_number, parse_float=parse_number, parse_constant=parse_number)
-        value = json_format.ParseDict(_mask_json(document, masker, MAX_JSON_DEPTH), struct_pb2.Value())
+        value = parse_message(_mask_json(document, masker, MAX_JSON_DEPTH), struct_pb2.Value())
     except json.JSONDecodeError as error:
         raise ValueError(f"the result is not valid JSON: line {error.lineno}, column {error.colno}") from error
     except UnicodeError as error:

@@ -11,11 +11,12 @@ import json
 import os
 import socket
 
-from google.protobuf.json_format import ParseDict, ParseError
+from google.protobuf.json_format import ParseError
 
 from souverix.node.errors import EventNotAccepted, EventRejected, StateUnavailable
 from souverix.node.logs import EventLog
 from souverix.node.work.local_events import ERROR, INFO, WARNING, LocalEvents
+from souverix.protojson import parse_message
 from souverix.tasks import spawn
 from souverix.v1 import observation_pb2
 
@@ -106,7 +107,7 @@ def _parse_event(line: bytes) -> observation_pb2.LocalEvent:
     if severity is None:
         raise EventRejected(f"severity must be one of {', '.join(SEVERITIES)}")
     try:
-        event = ParseDict(fields, observation_pb2.LocalEvent(severity=severity))
+        event = parse_message(fields, observation_pb2.LocalEvent(severity=severity))
     except (ParseError, ValueError) as error:
         raise EventRejected(str(error)) from error
     if event.HasField("event_time"):

@@ -9,9 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from google.protobuf import descriptor_pool, json_format, message_factory
+from google.protobuf import descriptor_pool, message_factory
 
 from souverix.client import Client
+from souverix.protojson import parse_message_text
 from souverix.v1 import audit_pb2, conflict_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.process.ctl import Ctl
 from tests.release.kafka.exporters import RECOVERY_TIMEOUT_S, Exporters, grant_auditor_role
@@ -139,7 +140,7 @@ def read_topic(cluster: KafkaCluster, topic: str) -> Iterator[tuple[str, Any]]:
             descriptor = descriptor_pool.Default().FindMessageTypeByName(headers["ce_type"].decode())
             message = message_factory.GetMessageClass(descriptor)()
             if headers["content-type"] == b"application/json":
-                json_format.Parse(record.value(), message)
+                parse_message_text(record.value(), message)
             else:
                 message.ParseFromString(record.value())
         yield record.key().decode(), message

@@ -84,7 +84,9 @@ def test_login_with_token_authentication(
         kind, name, action = asked["scope"][0].split(":")
         access = [{"type": kind, "name": name, "actions": [action]}]
         claims = {"iss": "test", "aud": asked["service"][0], "exp": (now_ms + DAY_MS) // 1000, "access": access}
-        token = jwt.encode(claims, key, "ES256", {"x5c": [base64.b64encode(certificate).decode()]})
+        token = jwt.encode(
+            claims, jwt.Key.load(key, "ES256"), headers={"x5c": [base64.b64encode(certificate).decode()]}
+        )
         return HttpResponse(body=json.dumps({"token": token}).encode())
 
     scripted.answers["/token"] = issue

@@ -75,4 +75,4 @@ class Provider:
         all_claims.pop(without, None)
         key, algorithm = self.keys[key_id]
         headers = {"kid": key_id, **(header or {})}
-        return jwt.encode(all_claims, key, algorithm, headers=headers)
+        return jwt.encode(all_claims, jwt.Key.load(key, algorithm), headers=headers)

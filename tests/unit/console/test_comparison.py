@@ -2,9 +2,8 @@
 
 from typing import Any
 
-from google.protobuf.json_format import ParseDict
-
 from souverix.console.pages.comparison import compare, field_label
+from souverix.protojson import parse_message
 from souverix.v1 import node_pb2
 
 POLICY = "domains/zone/policies/base"
@@ -19,7 +18,7 @@ def node(desired: dict[str, Any], actual: dict[str, Any], drift: dict[str, Any])
         "actualState": {"components": [{"name": "sip", "configuration": actual}]},
         "drift": drift,
     }
-    return ParseDict(document, node_pb2.Node())
+    return parse_message(document, node_pb2.Node())
 
 
 def test_drifted_fields_are_listed_first_with_their_source() -> None:

@@ -29,6 +29,7 @@ from controller.replica.journal import RebuildRequired
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE, INVENTORY, ROLE_BINDING
 from federation.events.identifiers import Key
+from souverix.protojson import parse_message
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import access_pb2, node_pb2, observation_pb2, options_pb2
 from tests.support.builders.components import running_app
@@ -80,7 +81,7 @@ STREAM_S = 0.03
 
 def request_for(method: str, fields: dict[str, Any]) -> Any:
     """Returns a request with fields in their JSON form."""
-    return json_format.ParseDict(fields, message_factory.GetMessageClass(METHODS[method].input_type)())
+    return parse_message(fields, message_factory.GetMessageClass(METHODS[method].input_type)())
 
 
 @dataclass

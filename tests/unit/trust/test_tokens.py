@@ -250,7 +250,7 @@ def sign_raw_claims(provider: Provider, **claims: Any) -> str:
     key, algorithm = provider.keys["k1"]
     good = jwt.decode(provider.token(at=NOW), options={"verify_signature": False})
     payload = json.dumps({**good, **claims}).encode()
-    return jwt.PyJWS().encode(payload, key, algorithm, headers={"kid": "k1"})
+    return jwt.PyJWS().encode(payload, jwt.Key.load(key, algorithm), headers={"kid": "k1"})
 
 
 @pytest.mark.parametrize("claim", ["iss", "aud", "exp", "iat", "sub"])

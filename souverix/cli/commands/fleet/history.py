@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 import click
-from google.protobuf.json_format import MessageToDict, ParseDict
+from google.protobuf.json_format import MessageToDict
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.cli import listing, options, verbs
@@ -26,6 +26,7 @@ from souverix.cli.results import (
 )
 from souverix.cli.session import Session
 from souverix.formatting import enum_field_name
+from souverix.protojson import parse_message
 from souverix.settings.options import option
 from souverix.v1 import (
     aspect_names,
@@ -55,7 +56,7 @@ def _format_status(event: history_pb2.NodeEvent) -> str:
 def _parse_local_event(event: history_pb2.NodeEvent) -> observation_pb2.LocalEvent:
     """Parses the node-generated event from a log event of type "local_event"."""
     document = MessageToDict(event.document)
-    return ParseDict(document, observation_pb2.LocalEvent(), ignore_unknown_fields=True)
+    return parse_message(document, observation_pb2.LocalEvent(), ignore_unknown_fields=True)
 
 
 def _format_event_age(event: history_pb2.NodeEvent) -> str:
@@ -160,7 +161,7 @@ def _show_history_table(session: Session, history_type: str, events: Sequence[hi
         if event.kind == kind:
             # A phase that follows from an update has no stored record.
             document = MessageToDict(event.record.document) or {"reason": event.text}
-            body = ParseDict(document, message_type(), ignore_unknown_fields=True)
+            body = parse_message(document, message_type(), ignore_unknown_fields=True)
             author = body.program if is_local else event.principal
             rows.append([*format_row(common_columns, event), *format_row(columns, body), author])
     empty_note = f"no {'local' if is_local else history_type} events recorded for this node"

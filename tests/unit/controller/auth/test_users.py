@@ -100,9 +100,9 @@ def test_token_cannot_extend_its_lifetime_or_choose_its_algorithm(region: Region
     header, claims = jwt.get_unverified_header(good), jwt.decode(good, options={"verify_signature": False})
 
     def signed(key: Any, algorithm: str, more: dict[str, Any]) -> str:
-        return jwt.encode(claims | more, key, algorithm, {**header, "alg": algorithm})
+        return jwt.encode(claims | more, key and jwt.Key.load(key, algorithm), algorithm, {**header, "alg": algorithm})
 
     assert region.rejection_reason(signed(held.key, "ES256", {"exp": claims["exp"] + 1})) == "TOKEN_LIFETIME_TOO_LONG"
     shared = base64.b64encode(to_der(held.leaf))
     assert region.rejection_reason(signed(shared, "HS256", {})) == "TOKEN_ALGORITHM_UNSUPPORTED"
-    assert region.rejection_reason(signed("", "none", {})) == "TOKEN_ALGORITHM_UNSUPPORTED"
+    assert region.rejection_reason(signed(None, "none", {})) == "TOKEN_ALGORITHM_UNSUPPORTED"

@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from google.protobuf.json_format import MessageToDict, ParseDict
+from google.protobuf.json_format import MessageToDict
 from google.protobuf.struct_pb2 import Struct
 from hypothesis import given
 from hypothesis import strategies as st
@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from controller.fleet.desired.effective import Contribution
 from controller.fleet.desired.sources import contributions_by_key
 from controller.fleet.documents import changed_paths, get_value, is_within, leaf_paths, merge
+from souverix.protojson import parse_message
 from souverix.v1 import node_pb2
 
 Document = dict[str, Any]
@@ -26,7 +27,7 @@ PATCHES, WITHOUT_NULLS = documents(None, 1, "x", [None]), documents(1, "x", [Non
 
 
 def struct(document: Document) -> Struct:
-    return ParseDict(document, Struct())
+    return parse_message(document, Struct())
 
 
 def merge_patch(document: Document, patch: Document) -> Document:

@@ -8,7 +8,7 @@ import grpc
 import pytest
 from google.protobuf import descriptor_pool, message_factory
 from google.protobuf.descriptor import MethodDescriptor
-from google.protobuf.json_format import ParseDict, ParseError
+from google.protobuf.json_format import ParseError
 
 from controller.auth.methods import METHODS
 from controller.auth.roles import Role
@@ -18,6 +18,7 @@ from controller.rpc.paging import encode_token, query_digest
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE
 from federation.events.identifiers import Key
+from souverix.protojson import parse_message
 from souverix.v1 import (
     artifact_pb2,
     attention_pb2,
@@ -112,12 +113,12 @@ def requests_about(method: MethodDescriptor, name: str) -> Iterator[Any]:
     ):
         request = message_factory.GetMessageClass(method.input_type)()
         try:
-            ParseDict(given, request)
+            parse_message(given, request)
         except ParseError:  # The method has no such fields.
             continue
         for field, value in filled.items():
             if field in fields and (field != "state" or method.name == "MarkAttentionItem"):
-                ParseDict({field: value}, request)
+                parse_message({field: value}, request)
         yield request
 
 

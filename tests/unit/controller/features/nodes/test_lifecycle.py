@@ -8,10 +8,11 @@ from typing import Any
 
 import grpc
 import pytest
-from google.protobuf.json_format import MessageToDict, ParseDict
+from google.protobuf.json_format import MessageToDict
 
 from controller.features.lifecycle.maintenance import MaintenanceExpiry
 from controller.rpc.host import Host
+from souverix.protojson import parse_message
 from souverix.v1 import domain_pb2, lifecycle_pb2, node_pb2, supply_chain_pb2
 from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller
@@ -52,7 +53,7 @@ async def timeline(controller: Controller) -> list[Any]:
     """The states that the node has entered, oldest first."""
     request = node_pb2.ListEventsRequest(node="n1", aspects=["lifecycle"])
     events = reversed((await controller.stub.ListEvents(request)).events)
-    return [ParseDict(MessageToDict(e.record.document), lifecycle_pb2.LifecycleState()) for e in events]
+    return [parse_message(MessageToDict(e.record.document), lifecycle_pb2.LifecycleState()) for e in events]
 
 
 async def test_node_lists_its_allowed_transitions(controller: Controller) -> None:
