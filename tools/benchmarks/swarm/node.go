@@ -82,7 +82,7 @@ func (n *node) reportState() {
 	state := parsed(n.State, &api.ActualState{})
 	state.ReportTime = now()
 	state.Runtime.Uptime = durationpb.New(time.Since(n.boot).Truncate(10 * time.Millisecond))
-	state.Runtime.BatteryPct = proto.Uint32(40 + rand.Uint32N(61))
+	state.Runtime.BatteryPct = new(40 + rand.Uint32N(61))
 	state.Components[0].Values = map[string]string{
 		"peer":          fmt.Sprintf("p%x", rand.Uint32()),
 		"sessions":      fmt.Sprint(rand.IntN(5000)),
