@@ -6,5 +6,6 @@ inputs:
 plugins:
   - local: node_modules/.bin/protoc-gen-es
     out: gen
-    opt: [target=ts, import_extension=js]
+    # Node.js runs TypeScript by stripping types, so it needs .ts imports and no `enum` declarations.
+    opt: [target=ts, import_extension=ts, erasable_syntax=true]
     include_imports: true

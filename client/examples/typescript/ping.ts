@@ -2,12 +2,12 @@
 import { readFileSync } from "node:fs";
 import { createClient } from "@connectrpc/connect";
 import { createGrpcTransport } from "@connectrpc/connect-node";
-import { CommandService, DeliveryStateSchema } from "./gen/souverix/v1/command_pb.js";
+import { CommandService, DeliveryStateSchema } from "./gen/souverix/v1/command_pb.ts";
 
 const { ADDR: address, CERTS: certs, SERVER_NAME: servername } = process.env;
 const node = process.argv[2];
 if (!address || !certs || !servername || !node) {
-  console.error("usage: ADDR=... CERTS=... SERVER_NAME=... npx tsx ping.ts NODE");
+  console.error("usage: ADDR=... CERTS=... SERVER_NAME=... node ping.ts NODE");
   process.exit(1);
 }
 

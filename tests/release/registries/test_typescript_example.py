@@ -16,4 +16,4 @@ def test_typescript_example(buf_binary: Path, tmp_path: Path) -> None:
     subprocess.run([buf_binary, "generate"], cwd=example, check=True)
 
     with run_example_controller(tmp_path / "federation") as users:
-        check_example(users, example / "node_modules/.bin/tsx", example / "ping.ts")
+        check_example(users, find_program("node"), example / "ping.ts")
