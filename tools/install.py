@@ -3,9 +3,9 @@
     python3 tools/install.py etcd grpcurl
 
 `etcd` is any supported version, and is never compiled. A name such as `etcd-3.7` installs that release series, with its
-snapshot restore tool, into the directory `.tools/etcd-3.7`. `kafka` needs Maven, and installs Apache Kafka's jars into
-`.tools/kafka`. `kubernetes` and `salt` are environments in `.tools/kubernetes` and `.tools/salt`. Salt runs on the
-Python that runs this script.
+snapshot restore tool, into the directory `.tools/etcd-3.7`. `kafka` needs JDK 25 and Maven 3.10, and installs Apache
+Kafka's jars into `.tools/kafka`. `kubernetes` and `salt` are environments in `.tools/kubernetes` and `.tools/salt`.
+Salt runs on the Python that runs this script.
 
 Each program has several sources, which are tried in order. Programs that are already there are not replaced. Nothing
 is installed outside `.tools/`, and only standard Python is needed.
@@ -33,8 +33,8 @@ TOOLS = ROOT / ".tools"
 BIN = TOOLS / "bin"
 LIB = TOOLS / "lib"
 
-BUF_VERSION = "1.75.0"
-GRPCURL_VERSION = "v1.9.3"
+BUF_VERSION = "1.76.0"
+GRPCURL_VERSION = "v1.9.4"
 KAFKA_VERSION = "4.4.0"
 SALT_VERSION = "3008.4"
 
@@ -69,7 +69,7 @@ COMMAND_LIMIT_S = 900.0
 ETCD_GO_MODULE = """\
 module souverix.tools/etcd
 
-go 1.21
+go 1.27.0
 
 require go.etcd.io/etcd/server/v3 {version}
 require go.etcd.io/etcd/etcdutl/v3 {version}
@@ -91,7 +91,7 @@ KAFKA_POM = f"""\
   </dependencies>
 </project>
 """
-MAVEN_COPY_GOAL = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies"
+MAVEN_COPY_GOAL = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies"
 
 GO_LINK_FLAGS = "-ldflags=-s -w"
 #: All Go builds use the same compiler flags, so that they share the compiled standard library.

@@ -13,7 +13,7 @@ from tools.demo.shell import ENV_FILE
 from tools.lab.processes import is_installed
 
 #: The oldest Go that builds the grpcurl version in `tools/install.py`.
-MIN_GO_VERSION = (1, 21)
+MIN_GO_VERSION = (1, 25)
 
 _GRPCURL_COMMAND = (
     "grpcurl -servername $SERVER_NAME -cacert $CERTS/roots.pem \\\n"

@@ -34,7 +34,7 @@ def test_an_installed_grpcurl_is_suggested_with_the_server_name(programs: Path) 
 
 @pytest.mark.parametrize(
     ("go_version", "advice"),
-    [("", "grpcurl/releases"), ("go1.19.8", "grpcurl/releases"), ("go1.21.0", "tools/install.py grpcurl")],
+    [("", "grpcurl/releases"), ("go1.24.9", "grpcurl/releases"), ("go1.25.0", "tools/install.py grpcurl")],
 )
 def test_a_missing_grpcurl_is_replaced_by_a_way_to_get_it(programs: Path, go_version: str, advice: str) -> None:
     if go_version:
