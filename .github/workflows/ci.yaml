@@ -17,7 +17,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 180
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       # The tests create namespaces and mounts, and keep their files in /dev/shm.
       options: --privileged --init --tmpfs /dev/shm:exec,size=8g
     env:
@@ -32,12 +32,21 @@ jobs:
           fetch-depth: 0 # The breaking-change check reads the history.
       - uses: actions/setup-go@v6
         with:
-          go-version: stable
+          go-version: "1.27"
           cache: false
       - uses: actions/setup-node@v5
         with:
-          node-version: lts/*
+          node-version: "26"
       - run: .ci/run
+      - if: env.RELEASE == 'true'
+        uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: "25"
+      - if: env.RELEASE == 'true'
+        uses: stCarolas/setup-maven@v5
+        with:
+          maven-version: 3.10.3
       - if: env.RELEASE == 'true'
         uses: mamba-org/setup-micromamba@v2
       - if: env.RELEASE == 'true'
