@@ -18,7 +18,7 @@ DOWNLOAD_TIMEOUT_S = 120
 #: Package with its version -> path in the package -> name here.
 FILES = {
     "htmx.org@4.0.2": {"dist/htmx.min.js": "htmx.min.js", "LICENSE": "htmx.LICENSE"},
-    "@fontsource-variable/atkinson-hyperlegible-next@5.3.0": {
+    "@fontsource-variable/atkinson-hyperlegible-next@6.0.1": {
         "files/atkinson-hyperlegible-next-latin-wght-normal.woff2": "atkinson.woff2",
         "LICENSE": "atkinson.LICENSE",
     },

@@ -12,7 +12,7 @@ BUILD = ROOT / "build" / "docs"
 
 #: Scripts that the theme would load from the internet: npm package -> path in the package -> name in the site.
 SCRIPTS = {
-    "mermaid@12.4.1": {"dist/mermaid.min.js": "mermaid.min.js", "LICENSE": "mermaid.LICENSE"},
+    "mermaid@13.0.0": {"dist/mermaid.min.js": "mermaid.min.js", "LICENSE": "mermaid.LICENSE"},
     "iframe-worker@1.0.4": {"shim/index.js": "iframe-worker.js", "LICENSE": "iframe-worker.LICENSE"},
 }
 
