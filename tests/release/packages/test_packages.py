@@ -16,6 +16,7 @@ from tests.support.processes.machine import Machine
 from tests.support.processes.remote_hosts import BUILT, built_packages
 from tests.support.processes.starter import free_port
 from tools.lab.waiting import DEADLINE_S, wait_until
+from tools.packages.interpreter import LIBRARY
 
 NAMES = ("souverix-console", "souverix-controller", "souverix-export", "souverix-node", "souverixctl")
 
@@ -47,26 +48,35 @@ enrollment = "open"
 """
 AGENT = f'node = "edge-7"\ncontrollers = ["{ADDRESS}"]\n'
 
-#: Converts a package to contain only libraries and use the host's Python instead of the bundled interpreter.
-USE_PYTHON_OF_HOST = """
+HOST_PYTHON = "/usr/local/python"
+
+#: Converts a package to contain only libraries and use the host's Python instead of the bundled interpreter. Debian's
+#: Python is too old for the agent, so the interpreter moves to the directory $1, for the test to install on the host.
+USE_PYTHON_OF_HOST = f"""
 set -e
 echo "py3clean -p souverix-node" >> "$0/DEBIAN/prerm"
 cd "$0/opt/souverix/node"
-mv lib/python3.11/site-packages .
-rm -r lib share ssl
-find . -name __pycache__ -prune -exec rm -r {} +
-mkdir -p lib/python3.11
-mv site-packages lib/python3.11
-ln -sf /usr/bin/python3 bin/python
-echo "home = /usr/bin" >> pyvenv.cfg
+mv {LIBRARY}/site-packages .
+mkdir -p "$1/bin"
+mv bin/python "$1/bin"
+mv lib share ssl "$1"
+find . -name __pycache__ -prune -exec rm -r {{}} +
+mkdir -p {LIBRARY}
+mv site-packages {LIBRARY}
+ln -s {HOST_PYTHON}/bin/python bin/python
+echo "home = {HOST_PYTHON}/bin" >> pyvenv.cfg
 """
 
-#: Fails if a compiled module lacks a library, or if Python does not use the host's CAs and time zones.
+#: Fails if a compiled module lacks a library or loads it from the host, or if Python does not use the host's CAs and
+#: time zones.
 CHECK_PYTHON = """
-import importlib, pathlib, site, ssl, sys, zoneinfo
+import importlib, pathlib, re, site, ssl, sys, zoneinfo
 
 for file in pathlib.Path(sys.prefix).glob("lib/*/lib-dynload/*.so"):
     importlib.import_module(file.name.partition(".")[0])
+mapped = {line.split()[-1] for line in open("/proc/self/maps") if ".so" in line}
+for library in (pathlib.Path(name) for name in mapped if not name.startswith(sys.prefix)):
+    assert re.match(r"(ld|libc|libdl|libgcc_s|libm|libpthread|librt|libutil)[-.]", library.name), library
 zoneinfo.ZoneInfo("Europe/Paris")
 assert not site.ENABLE_USER_SITE
 of_host = ssl.create_default_context(cafile=sys.argv[1]).get_ca_certs()
@@ -156,7 +166,7 @@ def make_older(package: Path, target: Path) -> None:
     name = package.stem
     content.joinpath("usr", "share", "doc", name, "removed-later").touch()
     if name == "souverix-node":
-        subprocess.run(["sh", "-c", USE_PYTHON_OF_HOST, content], check=True)
+        subprocess.run(["sh", "-c", USE_PYTHON_OF_HOST, content, target.with_name("python")], check=True)
     subprocess.run(["dpkg-deb", "--build", "-Znone", content, target], check=True)
     shutil.rmtree(content)
 
@@ -237,6 +247,7 @@ def test_packages_are_installed_upgraded_rolled_back_and_purged(machine: Machine
     older = [shared_dir / f"old-{name}.deb" for name in NAMES]
     for name, target in zip(NAMES, older, strict=True):
         make_older(shared_dir / f"{name}.deb", target)
+    machine.run("cp", "--archive", shared_dir / "python", HOST_PYTHON)
     install(machine, older)
     units = machine.run("sh", "-c", "ls /lib/systemd/system/souverix-*.service").split()
     machine.run("systemd-analyze", "verify", *units)
