@@ -234,7 +234,10 @@ def _resident_mib(pid: int) -> float:
 
 
 def _package(name: str, version: str, directory: Path) -> bytes:
-    """Returns the files of a wheel as a tar file. It is the same wheel on every machine."""
+    """Returns the files of a wheel as a tar file. It is the same wheel on every machine.
+
+    The wheel is only a payload and never runs, so its Python version is independent of this project's.
+    """
     subprocess.run(
         [
             *(sys.executable, "-P", "-m", "pip", "download", "--quiet", "--no-deps"),
