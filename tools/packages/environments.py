@@ -28,6 +28,12 @@ BUNDLED_CA = ("certifi/cacert.pem", "grpc/_cython/_credentials/roots.pem")
 #: Files that only type checkers and compilers read.
 FOR_DEVELOPERS = ("**/*.pyi", "google/**/*.proto")
 
+#: cffi's binding generator and its C parser. Compiled bindings need only the module `_cffi_backend`.
+BINDING_GENERATOR = ("cffi", "pycparser", "pycparser-*.dist-info")
+
+#: The API descriptors, which only the controller reads, for gRPC reflection.
+DESCRIPTORS = PurePosixPath("souverix", "contract.binpb")
+
 LAUNCHER = """\
 #!{prefix}/bin/python
 from {module} import {function}
@@ -93,6 +99,8 @@ class Environment:
         # Programs and tests of libraries.
         for directory in (site / "bin", *site.rglob("tests")):
             shutil.rmtree(directory, ignore_errors=True)
+        for directory in [path for pattern in BINDING_GENERATOR for path in site.glob(pattern)]:
+            shutil.rmtree(directory)
         for file in site.rglob("*"):
             if file.is_file():
                 file.chmod(0o644)  # some wheels mark text files as executable
@@ -108,6 +116,8 @@ class Environment:
 
     def _contains(self, file: PurePosixPath) -> bool:
         """Whether a file is within one of its packages, or directly in a package around one."""
+        if file == DESCRIPTORS:
+            return "controller" in self.packages
         folders = [PurePosixPath(*package.split(".")) for package in self.packages]
         return any(file.is_relative_to(folder) or file.parent == folder.parent for folder in folders)
 

@@ -31,8 +31,14 @@ HOST_FILES = {
 #: Parts of the standard library that are left out.
 UNUSED = (
     # For developers.
-    *("config-3.*", "ensurepip", "pydoc_data", "venv", "*.orig"),
+    *("config-3.*", "ensurepip", "pydoc.py", "pydoc_data", "_pyrepl", "venv", "*.orig"),
+    *("bdb.py", "pdb.py", "doctest.py", "unittest", "pickletools.py", "trace.py"),
+    *("cProfile.py", "_lsprof.*", "profile.py", "profiling", "pstats.py"),
     *("test", "_test*", "_ctypes_test.*", "_xx*", "xx*", "_sysconfigdata_*conda*"),
+    # Pure Python equivalents of compiled modules.
+    *("_pydatetime.py", "_pydecimal.py", "_pyio.py"),
+    # Mail clients.
+    *("imaplib.py", "mailbox.py", "poplib.py"),
     # They need libraries that are not pinned.
     *("idlelib", "tkinter", "_tkinter.*", "turtle.py", "turtledemo", "curses", "_curses*"),
     *("readline.*", "dbm", "_uuid.*"),
