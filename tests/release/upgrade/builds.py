@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from souverix.version import FEATURE_LEVEL, VERSION
+from tools.chaos.schedule import SITE
 
 REPOSITORY = Path(__file__).resolve().parents[3]
 
@@ -99,15 +100,39 @@ _NEXT_RELEASE = (
     Edit(POLICY_API, "    kind = POLICY\n", _NOTE_METHODS),
 )
 
+_WRITE_METHOD = "async def write(self, request, caller, domain, subject, decide, **options):\n"
+
+#: Deliberate bugs that the upgrade test must detect.
+BUGS = (
+    # Acknowledges every second write without committing it.
+    Edit(POLICY_API, _WRITE_METHOD, "        request.validate_only = subject.endswith(tuple('02468'))\n"),
+    # Drops the new field.
+    Edit(POLICY_API, _WRITE_METHOD, "        if subject.endswith('owned'): request.spec.ClearField('owner')\n"),
+    # Overlooks a lagging controller.
+    Edit("controller/fleet/skew_admission.py", "and not is_revoked(state, controller)", f" and related != {SITE!r}"),
+    # Computes different digests for the same state.
+    Edit("federation/state/digests.py", "self.winner_sums.get(aspect, 0)", " + 1"),
+    # Cannot read the audit position that the previous release has stored.
+    Edit("controller/features/alerts/audit_export.py", "(await record.load())", "[:0]"),
+)
+
+
+def edit_sources(bugs: Iterable[Edit] = ()) -> dict[str, str]:
+    """Returns the next release's changed files by path. Raises `AssertionError` if an edit no longer fits."""
+    sources: dict[str, str] = {}
+    for path, anchor, addition in (*_NEXT_RELEASE, *bugs):
+        source = sources.get(path) or (REPOSITORY / path).read_text()
+        assert source.count(anchor) == 1, f"{path} must contain {anchor!r} exactly once"
+        sources[path] = source.replace(anchor, anchor + addition)
+    return sources
+
 
 def derive_next_build(directory: Path, bugs: Iterable[Edit] = ()) -> Build:
     """Creates the next release in a new directory. Raises `AssertionError` if an edit no longer fits the source."""
     for name in ("controller", "federation", "proto", "souverix"):
         shutil.copytree(REPOSITORY / name, directory / name)
-    for path, anchor, addition in (*_NEXT_RELEASE, *bugs):
-        source = (directory / path).read_text()
-        assert source.count(anchor) == 1, f"{path} must contain {anchor!r} exactly once"
-        (directory / path).write_text(source.replace(anchor, anchor + addition))
+    for path, source in edit_sources(bugs).items():
+        (directory / path).write_text(source)
     subprocess.run([sys.executable, shutil.copy(REPOSITORY / "hatch_build.py", directory)], check=True)
 
     metadata = directory / f"souverix_control_plane-{NEXT_VERSION}.dist-info" / "METADATA"

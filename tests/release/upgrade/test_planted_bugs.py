@@ -5,28 +5,13 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from tests.release.upgrade import features
-from tests.release.upgrade.builds import POLICY_API, Edit, derive_next_build
+from tests.release.upgrade.builds import BUGS, derive_next_build
 from tests.release.upgrade.mixed_cluster import MixedCluster
 from tools.chaos.history import Completed, LoadStopped, Outcome, select
 from tools.chaos.schedule import REGION, ROOT, SITE, ZONE
 from tools.lab.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(900)
-
-_WRITE_METHOD = "async def write(self, request, caller, domain, subject, decide, **options):\n"
-
-BUGS = (
-    # Acknowledges every second write without committing it.
-    Edit(POLICY_API, _WRITE_METHOD, "        request.validate_only = subject.endswith(tuple('02468'))\n"),
-    # Drops the new field.
-    Edit(POLICY_API, _WRITE_METHOD, "        if subject.endswith('owned'): request.spec.ClearField('owner')\n"),
-    # Overlooks a lagging controller.
-    Edit("controller/fleet/skew_admission.py", "and not is_revoked(state, controller)", f" and related != {SITE!r}"),
-    # Computes different digests for the same state.
-    Edit("federation/state/digests.py", "sums.winner_sums.get(aspect, 0)", " + 1"),
-    # Cannot read the audit position that the previous release has stored.
-    Edit("controller/features/alerts/audit_export.py", "(await record.load())", "[:0]"),
-)
 
 
 @pytest.fixture(scope="module")
