@@ -1,10 +1,8 @@
 """The script guide works as written, with four real agents, one of them behind an air gap."""
 
 import ast
-import re
 import subprocess
 import sys
-import textwrap
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,10 +11,9 @@ import pytest
 import tomlkit
 
 from souverix.v1 import command_pb2, node_pb2
-from tests.process.api_examples import run_shell
+from tests.process.guides.reader import Reader, read_blocks, write_profile
 from tests.process.updated_nodes import TOP
-from tests.support.processes.operator_shell import read_section, read_shell_blocks
-from tools.demo.transcripts import sessions_in
+from tests.support.processes.operator_shell import read_shell_blocks
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import DEADLINE_S, eventually, wait_until
@@ -26,37 +23,12 @@ ISLAND = DomainPlan("island", "global", level="autonomous", log="sqlite", sync_m
 NODES = {"edge-1": "global", "edge-2": "global", "edge-3": "global", "island-1": "island"}
 
 
-def read_blocks(anchor: str) -> list[tuple[str, str]]:
-    """Returns the language and the content of each code block in a section."""
-    blocks = re.findall(r"(?ms)^( *)```(\w+)\n(.*?)^\1```", read_section(f"{GUIDE}#{anchor}"))
-    return [(language, textwrap.dedent(content)) for _, language, content in blocks]
-
-
-class Reader:
-    """A user who follows the guide in one shell, with a context for each controller."""
+class ScriptAuthor(Reader):
+    """A reader who also operates the nodes and the air gap."""
 
     def __init__(self, federation: LocalFederation, home: Path) -> None:
-        self.federation, self.home = federation, home
-        contexts = {plan.domain: federation.context(plan.domain) for plan in federation.plans}
-        tables = {name: {"server": context.server, "tls": context.tls} for name, context in contexts.items()}
-        (home / "contexts.toml").write_text(tomlkit.dumps({"default": "global", "contexts": tables}))
-        (home / "variables").touch()
-        self.environment = {"SOUVERIX_CONTEXTS": str(home / "contexts.toml")}
-
-    def run(self, commands: str) -> str:
-        """Runs commands, and returns their standard output. Variables persist. The umask is Ubuntu's."""
-        script = f"set -a; umask 002\n. ./variables\n{commands}\nexport -p > variables"
-        return run_shell(script, self.home, **self.environment)
-
-    def follow(self, anchor: str, prelude: str = "") -> None:
-        """Runs a section's `sh` blocks, and checks its `console` blocks."""
-        for language, content in read_blocks(anchor):
-            if language == "sh":
-                self.run(content)
-            elif language == "console":
-                for step in sessions_in(f"```console\n{content}```")[0]:
-                    output = self.run(prelude + step.command)
-                    assert step.matches(output), f"$ {step.command}\n{output}"
+        super().__init__(home, write_profile(federation))
+        self.federation = federation
 
     def carry_bundle(self, source: str, target: str) -> None:
         bundle = self.run(f"souverixctl --context {source} bundle export --to {target} --out other-stick/")
@@ -69,7 +41,7 @@ class Reader:
 
     def start_agents(self) -> None:
         """Starts the nodes with the guide's settings and pins. Their updater services are child processes."""
-        settings = tomllib.loads(dict(read_blocks("allow-scripts-on-the-nodes"))["toml"])
+        settings = tomllib.loads(dict(read_blocks(f"{GUIDE}#allow-scripts-on-the-nodes"))["toml"])
         del settings["use_updater_service"]
         for node, domain in NODES.items():
             (directory := self.home / node).mkdir()
@@ -90,35 +62,35 @@ class Reader:
 
 
 @pytest.fixture
-def reader(tmp_path: Path) -> Iterator[Reader]:
-    (home := tmp_path / "home").mkdir()
+def reader(tmp_path: Path) -> Iterator[ScriptAuthor]:
     with LocalFederation(tmp_path / "federation", [TOP, ISLAND]) as federation:
         federation.start_all()
-        yield Reader(federation, home)
+        yield ScriptAuthor(federation, tmp_path / "home")
 
 
 @pytest.mark.usefixtures("grpcurl_binary")
-def test_a_signed_diagnostic_runs_on_every_node_including_an_air_gapped_one(reader: Reader) -> None:
-    reader.follow("write-a-script")
-    reader.follow("allow-scripts-on-the-nodes")
+def test_a_signed_diagnostic_runs_on_every_node_including_an_air_gapped_one(reader: ScriptAuthor) -> None:
+    reader.follow(f"{GUIDE}#write-a-script")
+    reader.follow(f"{GUIDE}#allow-scripts-on-the-nodes")
     reader.carry_bundle("global", "island")
     reader.start_agents()
 
-    reader.follow("ship-the-script-in-a-signed-release")
-    reader.follow("from-the-command-line")
+    reader.follow(f"{GUIDE}#ship-the-script-in-a-signed-release")
+    reader.follow(f"{GUIDE}#from-the-command-line")
     [define_api] = read_shell_blocks("use/api.md#connect-to-a-controller")
-    reader.follow("with-grpcurl", prelude=define_api)
+    reader.follow(f"{GUIDE}#with-grpcurl", prelude=define_api)
 
-    program = dict(read_blocks("from-python"))["python"]
+    program = dict(read_blocks(f"{GUIDE}#from-python"))["python"]
     assert len([line for line in program.splitlines() if line]) == 5
     command = ["timeout", str(4 * DEADLINE_S), sys.executable, "-uc", program]
-    with subprocess.Popen(command, env=reader.environment, stdout=subprocess.PIPE, text=True) as python:
+    environment = {"SOUVERIX_CONTEXTS": reader.run("echo $SOUVERIX_CONTEXTS").strip()}
+    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as python:
         assert python.stdout is not None
         try:
             lines = [python.stdout.readline() for _ in range(3)]
-            reader.follow("send-the-command")
+            reader.follow(f"{GUIDE}#send-the-command")
             wait_until(reader.has_island_finished, "the results at the air-gapped site")
-            reader.follow("collect-the-results")
+            reader.follow(f"{GUIDE}#collect-the-results")
             lines += python.stdout
             assert python.wait() == 0
         finally:
@@ -128,4 +100,4 @@ def test_a_signed_diagnostic_runs_on_every_node_including_an_air_gapped_one(read
     assert sorted(node for node, _, _ in results) == sorted(NODES)
     for _, state, document in results:
         assert (state, [*ast.literal_eval(document)]) == ("SUCCEEDED", ["used_pct"])
-    eventually(lambda: reader.follow("verify"))
+    eventually(lambda: reader.follow(f"{GUIDE}#verify"))
