@@ -83,7 +83,7 @@ def require_node(state_view: StateView, subject: str, within_domain: str = "") -
             elif is_retired(state_view, placement.domain):
                 detail = f"was retired with its domain {placement.domain}"
                 node_id = subject.partition("/")[2]
-                metadata["next_step"] = f"view its history with `souverixctl get history {node_id}`"
+                metadata["next_step"] = f"view its history with `souverixctl get events {node_id}`"
         raise NotFound(f"{subject} {detail}", **metadata)
     return node
 

@@ -34,7 +34,6 @@ MODULES = {
     "feed/feeds": "supply.feeds",
     "file/files": "config_files",
     "graph": "fleet.graph",
-    "history": "fleet.history",
     "image/images": "supply.images",
     "impact": "fleet.graph",
     "job/jobs": "fleet.jobs",
@@ -70,6 +69,17 @@ MODULES = {
     "vex-document/vex-documents": "supply.vex",
     "vulnerability/vulnerabilities": "supply.vulnerabilities",
     "waiver/waivers": "fleet.drift",
+}
+#: The sections of a verb's help, with each kind's singular name. Every kind is in exactly one section.
+SECTIONS = {
+    "Common kinds": "overview attention node event drift policy rollout command domain conflict",
+    "Nodes": "desired-state lifecycle placement observation reconnect graph impact relationship blob",
+    "Policies and releases": "job file secret compliance waiver advice artifact image payload content",
+    "Federation": "controller replica peer authority outage move event-log stream unapplied-batch",
+    "Access and certificates": "role-binding token enrollment agent-key revocation rotation audit",
+    "Signatures": "supply-policy verdict statement envelope verification-summary unverified-node",
+    "Vulnerabilities": "vulnerability affected-node sbom advisory feed exemption vex-document",
+    "Attestation": "attestation attestation-policy baseline endorsement-key tpm-manufacturer join-command",
 }
 #: Maps a kind's singular or plural name to both forms.
 KINDS = {word: kind.split("/") for kind in MODULES for word in kind.split("/")}

@@ -5,6 +5,7 @@ Each kind's module registers its commands with these verbs, and is imported only
 
 from difflib import get_close_matches
 from importlib import import_module
+from itertools import chain
 from typing import Any
 
 import click
@@ -13,11 +14,14 @@ import click
 lazy from click.shell_completion import CompletionItem
 
 from souverix.cli.command_index import read_subcommands
-from souverix.cli.kinds import KINDS, MODULES
+from souverix.cli.kinds import KINDS, MODULES, SECTIONS
 from souverix.cli.session import Verbs
 
 #: High enough to match only typos. With difflib's default, "deployments" resembles "enrollments".
 MIN_SIMILARITY = 0.75
+
+#: A verb with more kinds than this lists them in sections.
+MAX_UNGROUPED_KINDS = 20
 
 
 class ResourceVerb(Verbs):
@@ -62,8 +66,16 @@ class ResourceVerb(Verbs):
         return [*kinds, *click.Command.shell_complete(self, ctx, incomplete)]
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Lists the kinds."""
-        self.write_commands(formatter, "Kinds", self.list_commands(ctx))
+        """Lists the kinds, with the common ones first. A long list is divided into sections."""
+        names = {KINDS[name][0]: name for name in self.list_commands(ctx)}
+        sections = {
+            heading: [names[kind] for kind in kinds.split() if kind in names] for heading, kinds in SECTIONS.items()
+        }
+        if len(names) <= MAX_UNGROUPED_KINDS:
+            sections = {"Kinds": [*chain.from_iterable(sections.values())]}
+        for heading, section in sections.items():
+            if section:
+                self.write_commands(formatter, heading, section, max(map(len, names.values())))
 
 
 get = ResourceVerb(

@@ -31,7 +31,7 @@ def test_a_changed_file_quarantines_the_node_until_it_is_verified_again(fleet: F
     fleet.advance(seconds=3)
     assert zone.node_ids("phase = ACTIVE") == ["edge-1"]
 
-    history = root.ctl("get history edge-1 --type attestation -o json").json["events"]
+    history = root.ctl("get events edge-1 --kind attestation -o json").json["events"]
     states = [event["state"] for event in history]
     assert states == ["VERIFIED", "FAILED", "VERIFIED"]
     entries = zone.ctl("get audit --outcome denied -o json").json["entries"]

@@ -169,7 +169,7 @@ def test_federation_status_shows_the_tree_peers_and_streams(fleet: Fleet) -> Non
     assert "global-control" in status
     assert "└── zone" in status
     assert set(root.ctl("federation status -o json").json) == {"status", "availability", "topology", "peers"}
-    assert "term 1.1" in root.ctl("federation topology").out
+    assert "term 1.1" in root.ctl("federation status").out
     assert "global-control" in zone.ctl("get peers").out
     assert "telemetry" in zone.ctl("get streams").out
     assert "in sync" in zone.ctl("federation sync-now").out

@@ -40,7 +40,7 @@ def test_the_example_federation_is_applied_and_joined(fleet: Fleet) -> None:
     root = fleet.root
     root.ctl("apply --yes -f", EXAMPLE)
     root.ctl("diff --prune -f", EXAMPLE)
-    assert root.ctl("federation topology").out.count("waiting for its controller") == 6
+    assert root.ctl("federation status").out.count("waiting for its controller") == 6
 
     region_a, region_b = fleet.add_controller("region-a"), fleet.add_controller("region-b")
     zones = [fleet.add_controller(zone, region_a) for zone in ("edge-zone-a1", "edge-zone-a2")]
@@ -63,7 +63,7 @@ def test_the_example_federation_is_applied_and_joined(fleet: Fleet) -> None:
     fleet.advance(seconds=5)
 
     assert "no changes" in root.ctl("diff --prune -f", EXAMPLE).err
-    assert "waiting for its controller" not in root.ctl("federation topology").out
+    assert "waiting for its controller" not in root.ctl("federation status").out
     assert not open_conflicts(root)
     assert island.node_ids(domain=island.name) == ["b1-gw-1"]
     for child in (region_a, region_b, *zones, island):
@@ -202,7 +202,7 @@ def test_a_waiting_domain_is_shown_with_its_next_step(fleet: Fleet) -> None:
     assert "none      periodic 1h  waiting for its controller" in ctl("get authority ship").out
     assert ctl("get domains").out.count("waiting for its controller") == 2
     texts = [console_page(fleet, "/domains/zone").text]
-    for command in ("describe domain zone", "get authority zone", "federation status", "federation topology"):
+    for command in ("describe domain zone", "get authority zone", "federation status"):
         output = ctl(command)
         texts.append(output.out + output.err)
     for text in texts:

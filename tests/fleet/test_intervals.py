@@ -53,6 +53,6 @@ def test_scheduled_connections_fetch_pending_work_and_are_not_flapping(fleet: Fl
     assert buoy.log.count("scheduled_connection_closed") >= 4
     assert "SUCCEEDED" in root.ctl("get command", command).out
     assert "registers" in root.ctl("describe attestation buoy -o json").out
-    history = root.ctl("get history buoy --type connectivity").out
+    history = root.ctl("get events buoy --kind connectivity").out
     assert not any(mode in history for mode in ("LIVE", "RETURNING", "AUTONOMOUS"))
     assert not root.attention("NODE_FLAPPING")

@@ -16,8 +16,8 @@ PHASES = ["PROVISIONING", "ENROLLED", "ACTIVE", "UPDATING", "DEGRADED"]
 
 
 def list_phases(fleet: Fleet, user: str = "") -> list[str]:
-    table = fleet.root.ctl("get history n1 --type lifecycle", user=user).out
-    return re.findall(r"^\d\S* +\S+ +([A-Z]+)", table, re.MULTILINE)
+    table = fleet.root.ctl("get events n1 --kind phase", user=user).out
+    return re.findall(r"^n1(?: +\S+){4} +([A-Z]+)", table, re.MULTILINE)[::-1]
 
 
 def test_history_includes_update_phases_even_after_deletion(fleet: Fleet) -> None:
@@ -129,7 +129,7 @@ def test_history_needs_only_the_domain_of_the_node(fleet: Fleet) -> None:
 
     assert list_phases(fleet, user) == PHASES[:3]
     assert "ACTIVE" in fleet.root.ctl("get events n1", user=user).out
-    fleet.root.ctl("--current get history n1")
+    fleet.root.ctl("--current get events n1")
 
 
 def test_history_outlives_the_domain_of_the_node(fleet: Fleet) -> None:
@@ -167,14 +167,9 @@ def test_history_shows_that_a_move_disconnected_the_node(fleet: Fleet) -> None:
         fleet.advance(seconds=70)
         fleet.root.ctl("set placement n1 --domain", domain)
 
-    table = fleet.root.ctl("get history n1 --type connectivity").out
+    table = fleet.root.ctl("get events n1 --kind connectivity").out
 
-    _, connected, moved = table.splitlines()
-    assert connected.split()[:3] == ["2m", "-", "LIVE"]
-    assert moved.split()[:4] == ["1m", "LIVE", "AUTONOMOUS", "moved"]
+    _, moved, connected = table.splitlines()
+    assert re.match(r"n1 +2m .* - +LIVE ", connected)
+    assert re.match(r"n1 +1m .* LIVE +AUTONOMOUS +\S+ +moved ", moved)
     assert "has not connected to north" in moved
-
-
-def test_history_tables_are_separated(fleet: Fleet) -> None:
-    fleet.add_node("n1")
-    assert "\n\nSINCE" in fleet.root.ctl("get history n1").out

@@ -93,7 +93,7 @@ def test_an_agent_rejects_a_desired_state_with_a_new_field(fleet: Fleet, monkeyp
     fleet.advance(seconds=10)
 
     assert delivered_config(node) == {"port": 5060}
-    assert "upgrade the agent" in root.ctl("get history n1 -o json").out
+    assert "upgrade the agent" in root.ctl("get events n1 -o json").out
     assert "5061" in root.ctl("get drift n1").out
 
 

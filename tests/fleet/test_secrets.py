@@ -73,7 +73,7 @@ def export_everything(fleet: Fleet) -> None:
     root.ctl("bundle export --full --to zone-control --out", out / "bundle")
     root.ctl("audit export --out", out / "audit.svxb")
     root.ctl("export", out / "files")
-    for verb in ("describe node", "get node", "get drift", "get history"):
+    for verb in ("describe node", "get node", "get drift", "get events"):
         (out / verb).write_text(root.ctl(f"{verb} edge-1 -o json").out)
     (out / "get audit").write_text(root.ctl("get audit -o json").out)
     assert files_leaking(out / "bundle", PUBLIC)
@@ -135,7 +135,7 @@ def test_an_air_gapped_zone_gets_inherited_secrets_but_not_those_of_a_sibling(fl
 
     carry(root, island)
     node = fleet.add_node("edge-1", island)
-    events = "get history edge-1 --type events -o json"
+    events = "get events edge-1 --kind local -o json"
     assert "island-control does not have key global/" in island.ctl(events).out
     assert "secret_key.published" in island.ctl("get audit").out
 

@@ -152,7 +152,7 @@ def test_souverix_updates_itself_and_rolls_back(federation: LocalFederation, tmp
 
     def updates() -> set[tuple[str, str, str]]:
         """The updates in the node's history: component, version and state."""
-        events = ctl("get", "history", NODE, "--type", "events", "-o", "json").json.get("events", [])
+        events = ctl("get", "events", NODE, "--kind", "local", "-o", "json").json.get("events", [])
         documents = [event["record"]["document"] for event in events]
         return {
             tuple(event["values"][name] for name in ("component", "version", "state"))

@@ -135,9 +135,9 @@ async def test_history_shows_one_row_per_state(serve: Serve, controller: Scripte
     for state in ("FAILED", "VERIFIED"):
         reply.events.add(kind="EVENT_KIND_ATTESTATION", state=state)
     controller.on(node_pb2.ListEventsRequest, reply)
-    result = await ctl("get", "history", "n1", "--type", "attestation", "--server", await serve(controller))
+    result = await ctl("get", "events", "n1", "--kind", "attestation", "--server", await serve(controller))
     assert result.exit_code == ExitCode.OK
-    assert result.out.index("VERIFIED") < result.out.index("FAILED")
+    assert result.out.index("FAILED") < result.out.index("VERIFIED")
 
 
 async def test_release_from_quarantine_can_override_attestation(serve: Serve, controller: ScriptedController) -> None:

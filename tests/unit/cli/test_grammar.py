@@ -1,12 +1,13 @@
 """Command tree conventions: a small command set, no aliases, and consistent options."""
 
+import re
 from collections import defaultdict
 
 import click
 import pytest
 
 from souverix.cli import suggestions, verbs
-from souverix.cli.kinds import KINDS
+from souverix.cli.kinds import KINDS, MODULES, SECTIONS
 from souverix.cli.program import program
 from tests.support.command_lines import find_unknown_word
 from tests.unit.cli.scripted import ctl
@@ -30,6 +31,7 @@ def options_of(command: click.Command) -> dict[str, click.Option]:
 
 def test_command_count_is_limited() -> None:
     assert len(program.commands) <= 26
+    assert sum(not isinstance(command, click.Group) for command in COMMANDS.values()) <= 237
 
 
 async def test_help_starts_with_all_commands_and_untruncated_summaries() -> None:
@@ -135,3 +137,14 @@ async def test_an_option_is_suggested_only_where_it_exists() -> None:
 )
 async def test_kubectl_syntax_suggests_the_souverixctl_equivalent(guess: str, hint: str) -> None:
     assert hint in (await ctl(*guess.split())).err
+
+
+def test_every_kind_is_in_one_help_section() -> None:
+    assert sorted(" ".join(SECTIONS.values()).split()) == sorted(kind.partition("/")[0] for kind in MODULES)
+
+
+async def test_help_of_get_starts_with_the_common_kinds_and_lists_every_kind_once() -> None:
+    sections = (await ctl("get", "--help")).out.partition("\nCommon kinds:\n")[2]
+    listed = re.findall(r"(?m)^  (\S+)", sections)
+    assert listed[:3] == ["overview", "attention", "nodes"]
+    assert sorted(listed) == sorted(verbs.get.commands)

@@ -150,17 +150,17 @@ async def test_histories_are_shown_oldest_first(serve: Serve, controller: Script
     ]
     controller.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse(events=events))
     address = await serve(controller)
-    both = (await ctl("get", "history", "n1", "--server", address)).out
-    for shown in ("connection_lost", "45ms", "limit 10 s", "user:alice", "1/4", "GRACEFUL"):
-        assert shown in both
-    assert both.splitlines()[4].split()[:3] == ["10m", "-", "LIVE"]
-    assert (await ctl("get", "history", "n1", "--type", "connectivity", "--server", address)).exit_code == 0
+    for kind, details in (("phase", ("user:alice", "1/4", "GRACEFUL")), ("connectivity", ("45ms", "limit 10 s"))):
+        table = (await ctl("get", "events", "n1", "--kind", kind, "--server", address)).out
+        assert [detail for detail in details if detail not in table] == []
+    assert "45ms" not in (await ctl("get", "events", "--server", address)).out
     asked = controller.requests(node_pb2.ListEventsRequest)
-    assert [list(request.kinds) for request in asked] == [
-        [history_pb2.EVENT_KIND_PHASE, history_pb2.EVENT_KIND_CONNECTIVITY, history_pb2.EVENT_KIND_LOCAL],
-        [history_pb2.EVENT_KIND_CONNECTIVITY],
+    assert [(list(request.kinds), request.HasField("start_time")) for request in asked] == [
+        ([history_pb2.EVENT_KIND_PHASE], False),
+        ([history_pb2.EVENT_KIND_CONNECTIVITY], False),
+        ([], True),
     ]
-    document = json.loads((await ctl("get", "history", "n1", "-o", "json", "--server", address)).out)
+    document = json.loads((await ctl("get", "events", "n1", "-o", "json", "--server", address)).out)
     assert document["events"][1]["record"]["document"]["reason"] == "connection_lost"
 
 
@@ -177,10 +177,10 @@ async def test_node_events_are_shown_with_node_timestamps(serve: Serve, controll
     controller.on(node_pb2.ListEventsRequest, reply)
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=node_pb2.Node(id="n1")))
     address = await serve(controller)
-    command = ("get", "history", "n1", "--type", "events", "--severity", "warning", "--server", address)
+    command = ("get", "events", "n1", "--kind", "local", "--severity", "warning", "--server", address)
     shown = (await ctl(*command)).out.splitlines()[1]
     assert shown.split() == [
-        "2h", "ERROR", "backup_failed", "no", "space", "left", "size_gb=3", "backup",
+        "-", "2h", "-", "-", "-", "ERROR", "-", "backup", "backup_failed", "no", "space", "left", "size_gb=3",
     ]  # fmt: skip
     [request] = controller.requests(node_pb2.ListEventsRequest)
     assert request.min_severity == observation_pb2.EVENT_SEVERITY_WARNING

@@ -132,7 +132,7 @@ async def test_names_are_completed(address: str, controller: ScriptedController)
 
 def test_every_get_supports_formats_and_accepts_or_explains_selector_and_watch() -> None:
     downloads = {"blob", "files", "join-command", "verification-summary"}
-    nameless = {*downloads, "events", "history", "move", "observations", "rotation"}
+    nameless = {*downloads, "events", "move", "observations", "rotation"}
     for kind, command in load_verbs(verbs.get).items():
         flags = {flag: parameter for parameter in command.params for flag in parameter.opts}
         assert {"-l", "-w"} <= flags.keys(), kind

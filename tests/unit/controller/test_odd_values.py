@@ -63,8 +63,8 @@ ASPECTS = (
 )  # fmt: skip
 
 COMMANDS = (
-    "get nodes", "get nodes -o json", "describe node odd", "get history odd",
-    "get history odd --type events", "get history odd --type connectivity", "get history odd --type lifecycle",
+    "get nodes", "get nodes -o json", "describe node odd", "get events odd",
+    "get events odd --kind local", "get events odd --kind connectivity", "get events odd --kind phase",
     "get observations odd -o json", "get attention", "get attention -o json", "get overview", f"get drift {ZONE}",
     "get drift nodes/odd", "get event-log", "get event-log -o json",
 )  # fmt: skip

@@ -202,7 +202,7 @@ AUTHORITY_TRANSFER_PENDING = AttentionKind(
     weight=8,
     title="Authority transfer for {domain} is still pending",
     group_title="{count} authority transfers are pending in {domain}",
-    group_next_step="federation topology",
+    group_next_step="federation status",
 )
 
 

@@ -129,4 +129,4 @@ def check_flapping(node: CheckedNode) -> Iterator[Condition]:
 
 
 def _get_history_command(node: CheckedNode) -> str:
-    return f"get history {node.id} --type connectivity"
+    return f"get events {node.id} --kind connectivity"

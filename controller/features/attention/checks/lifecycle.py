@@ -108,5 +108,5 @@ def check_decommissioning(node: CheckedNode) -> Iterator[Condition]:
         yield node.condition(WIPE_NOT_CONFIRMED, since_ms, message, severity=Severity.HIGH)
     elif node.has_lasted(since_ms, limit_s):
         message = f"decommissioning for longer than {format_exact_duration(limit_s)}"
-        next_step = f"get history {node.id} --type lifecycle"
+        next_step = f"get events {node.id} --kind phase"
         yield node.condition(DECOMMISSION_STUCK, since_ms, message, next_step, Severity.LOW)

@@ -217,8 +217,8 @@ def _format_domain_label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | 
     return Text("\n  ").join([*lines, _format_peer(peer, on_schedule=on_schedule)] if peer is not None else lines)
 
 
-def build_domain_trees(
-    session: Session, domains: Sequence[domain_pb2.Domain], peers: Iterable[controller_pb2.Peer] = ()
+def _build_domain_trees(
+    session: Session, domains: Sequence[domain_pb2.Domain], peers: Iterable[controller_pb2.Peer]
 ) -> list[Tree]:
     """Arranges domains into trees. Returns more than one tree if some parents are not visible to the caller."""
     peers_by_domain = {peer.domain: peer for peer in peers}
@@ -263,7 +263,7 @@ def _format_retention(retention: controller_pb2.RetainedHistory, domains: Contai
     return f"{subject}: reports {retention.reports_days:g}d, state {retention.state_days:g}d"
 
 
-@group.command("status", short_help="Show the status of the federation.")
+@group.command("status", short_help="Show the controller's status and the domain tree.")
 @click.argument("domain", metavar="[DOMAIN]", default="")
 def status(session: Session, domain: str) -> None:
     """Show the controller's status and the domain tree, with authority, links and replication lag.
@@ -272,6 +272,7 @@ def status(session: Session, domain: str) -> None:
 
     \b
     souverixctl federation status
+    souverixctl federation status region-a
     souverixctl federation status -o json | jq .status.headHash
     """
     controller_status = session.connection.call(controller_pb2.GetStatusRequest())
@@ -332,7 +333,7 @@ def status(session: Session, domain: str) -> None:
         session.output.line(f"payload {payload.digest} is missing: {payload.reason}")
     session.output.line()
     print_headline(session, topology.domains)
-    for tree in build_domain_trees(session, topology.domains, peers.peers):
+    for tree in _build_domain_trees(session, topology.domains, peers.peers):
         session.output.show(tree)
 
 
@@ -360,23 +361,6 @@ def _fetch_peers_and_replicas(
             raise
         session.output.note("replicas and links are hidden because you have no role in the controller's own domain")
         return controller_pb2.ListPeersResponse(), replica_pb2.ListReplicasResponse()
-
-
-@group.command("topology", short_help="Show the domain tree.")
-@click.argument("domain", metavar="[DOMAIN]", default="")
-def topology(session: Session, domain: str) -> None:
-    """Show the domain tree with each domain's authority. Specify DOMAIN to show only its subtree.
-
-    \b
-    souverixctl federation topology
-    """
-    reply = fetch_domains(session, domain)
-
-    def show() -> None:
-        for tree in build_domain_trees(session, reply.domains):
-            session.output.show(tree)
-
-    present(session, reply, show)
 
 
 @verbs.get.command("peers", short_help="List the parent and child controllers.")

@@ -68,7 +68,7 @@ async def test_disconnected_node_has_an_item_until_it_reconnects(root: Controlle
     assert item.state == attention_pb2.ATTENTION_STATE_OPEN
     assert item.title == "n1 is disconnected"
     assert "agent_stopped" in item.cause
-    assert item.next_step == "souverixctl get history n1 --type connectivity"
+    assert item.next_step == "souverixctl get events n1 --kind connectivity"
     parts = item.score_parts
     assert item.score == pytest.approx(parts.kind * parts.severity * parts.age)
     assert (await root.stub.GetAttentionItem(attention_pb2.GetAttentionItemRequest(name=item.name))).item.id == item.id

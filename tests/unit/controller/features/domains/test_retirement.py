@@ -205,7 +205,7 @@ async def test_known_retired_ids_are_rejected_with_a_remedy(tree: ControllerTree
         ("CreateJoinToken", enrollment_pb2.CreateJoinTokenRequest(domain="region", spec=controller), new_id),
         ("CreateNode", node_pb2.CreateNodeRequest(domain="region", node_id="n1", spec={}), new_id),
         ("CreateDomain", domain_pb2.CreateDomainRequest(domain_id="zone", spec={"parent": "global"}), new_id),
-        ("GetNode", node_pb2.GetNodeRequest(name="nodes/n1"), "souverixctl get history n1"),
+        ("GetNode", node_pb2.GetNodeRequest(name="nodes/n1"), "souverixctl get events n1"),
     ):
         with pytest.raises(grpc.aio.AioRpcError) as exc_info:
             await getattr(root.stub, method)(request, metadata=PRINCIPAL)
