@@ -1,6 +1,6 @@
 """The root's CPU time for reports, recovery, policy edits and rollouts in a fleet of up to a million nodes.
 
-`--figures` selects what to measure. "Measure a million nodes" in docs/develop/testing.md defines each figure.
+`--figures` selects what to measure. "Measure a million nodes" in docs/develop/benchmarks.md defines each figure.
 """
 
 import math

@@ -1,7 +1,7 @@
 """Fills a root with a million nodes through sync, and takes it through steady load, a policy edit and a failover.
 
 Times are wall-clock times, unless their names say otherwise. The part fails if a replica exceeds its memory limit or
-loses the lease, or if a console page fails. See "Measure a million nodes" in docs/develop/testing.md.
+loses the lease, or if a console page fails. See "Measure a million nodes" in docs/develop/benchmarks.md.
 """
 
 import time
