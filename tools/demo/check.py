@@ -3,6 +3,7 @@
 import contextlib
 import os
 import re
+import shlex
 import subprocess
 import tempfile
 import time
@@ -87,6 +88,10 @@ def check_demo(demo: Demo) -> None:
             if not (shows_other_backend or step.matches(output)):
                 differences.append(f"$ {step.command}\n{output}--- expected:\n{step.shown}")
     assert not differences, "\n\n".join(["the documented output is out of date:", *differences])
+
+    [program] = re.findall(r"(?ms)^```python\n(.*?)^```", (PROJECT / "README.md").read_text())
+    output = _run(f"python -c {shlex.quote(program)}", variables)
+    assert len(re.findall(r"SUCCEEDED /var is \d+% full", output)) == 3, f"the README's program printed:\n{output}"
 
     # The quick start has sent the ferries to sea. If a state was cut short, the next leg repeats it.
     with demo.federation.client(ROOT, VIEWER) as client:
