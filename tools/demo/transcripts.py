@@ -11,12 +11,15 @@ _VARIABLE = {
     "TIME": r"\d{4}-\d\d-\d\dT[\d:.]+Z",
     "DIRECTORY": r"\S*/souverix-demo-\w+",
     "ID": r"\b[0-9a-f]{16,}\b",
+    "REVISION": r"(?<=\d-)[0-9a-f]{8}\b",
     "DURATION": r"\b(?:[\d.]+(?:ms|s|m|h|d))+\b",
     "SEQUENCE": r"(?:(?<=-control-)|(?<=/control/)|(?<=/audit/))\d+",
     "EVENTS": r"\b\d+ (?:events?|already known)\b",
     # Nodes finish a script in any order, and report on the disk of the machine that runs them.
     "NODE": r"(?m)^\S+(?= +SUCCEEDED +exit code 0 +DURATION)",
     "USAGE": r'\d+(?=% full)|(?:(?<=used_pct: )|(?<="used_pct": ))\d+',
+    "BACKUP": r"created at .* UTC by release .*",
+    "RECOVERED": r"(?<= TRUSTED) +\d+",
     "REPLICA": r"\br[12]\b",
 }
 
