@@ -75,8 +75,11 @@ def test_a_signed_diagnostic_runs_on_every_node_including_an_air_gapped_one(read
     reader.carry_bundle("global", "island")
     reader.start_agents()
 
-    reader.follow(f"{GUIDE}#ship-the-script-in-a-signed-release")
-    reader.follow(f"{GUIDE}#from-the-command-line")
+    [ship] = read_shell_blocks(f"{GUIDE}#ship-the-script-in-a-signed-release")
+    # The guide prescribes this state for a federation with an air-gapped zone.
+    assert "UNVERIFIABLE" in reader.run(ship.replace("state=COMPLETED", "state=TAIL"))
+    for section in ("run-the-script", "add-or-change-a-script", "deliver-the-release"):
+        reader.follow(f"{GUIDE}#{section}")
     [define_api] = read_shell_blocks("use/api.md#connect-to-a-controller")
     reader.follow(f"{GUIDE}#with-grpcurl", prelude=define_api)
 
