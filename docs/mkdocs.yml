@@ -47,28 +47,40 @@ nav:
       - deploy/controllers.md
       - deploy/high-availability.md
       - deploy/nodes.md
+      - deploy/console.md
       - deploy/automation.md
   - Use:
       - use/cli.md
       - use/console.md
       - use/api.md
+      - use/api-credentials.md
       - use/commands.md
       - use/scripts.md
       - use/policies.md
+      - use/secrets.md
+      - use/gitops.md
       - use/applications.md
       - use/rollouts.md
+      - use/safeguards.md
+      - use/conflicts.md
       - use/air-gap.md
+      - use/air-gap-images.md
       - use/kafka.md
   - Security:
       - security/threat-model.md
       - security/rbac.md
       - security/certificates.md
+      - security/signing-keys.md
+      - security/compromise.md
       - security/audit.md
       - security/supply-chain.md
+      - security/vulnerabilities.md
       - security/hardware.md
+      - security/hsm.md
   - Operate:
       - operate/monitoring.md
       - operate/disaster-recovery.md
+      - operate/root-recovery.md
       - operate/upgrades.md
       - operate/domains.md
       - operate/troubleshooting.md
@@ -82,16 +94,29 @@ nav:
           - reference/commands/souverix-export.md
           - reference/commands/souverix-fleetsim.md
       - API: reference/api/README.md
+      - reference/api-conventions.md
+      - reference/python-client.md
       - reference/settings.md
       - reference/queries.md
       - reference/node-fields.md
       - reference/updaters.md
+      - reference/policies.md
+      - reference/twins.md
       - reference/resource-files.md
       - reference/commands.md
       - reference/scripts.md
+      - reference/certificates.md
+      - reference/hardware.md
+      - reference/rollouts.md
+      - reference/supply-chain.md
+      - reference/domains.md
+      - reference/disaster-recovery.md
       - reference/restore-holds.md
       - reference/backlog-holds.md
+      - reference/bundles.md
+      - reference/console.md
       - reference/opportunistic-connections.md
+      - reference/test-suites.md
       - reference/errors.md
       - reference/log-lines.md
       - reference/metrics.md
@@ -108,3 +133,4 @@ nav:
   - Develop:
       - develop/code.md
       - develop/testing.md
+      - develop/benchmarks.md

@@ -1,4 +1,4 @@
-"""Runs the API guide's commands for obtaining and renewing credentials, and blocking watches that outlive theirs."""
+"""Runs the commands in the credentials guide, and blocking watches that outlive theirs."""
 
 import shutil
 import threading
@@ -65,9 +65,9 @@ def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]
 
 @pytest.mark.usefixtures("grpcurl_binary")
 def test_guide_obtains_and_renews_a_certificate(deployment: Deployment, tmp_path: Path) -> None:
-    create_user, join = read_shell_blocks("use/api.md#obtain-a-certificate")
-    timer, script = read_shell_blocks("use/api.md#renew-from-another-language")
-    daily_job = read_shell_blocks("use/api.md#credentials-for-a-ci-job")[0]
+    create_user, join = read_shell_blocks("use/api-credentials.md#obtain-a-certificate")
+    timer, script = read_shell_blocks("use/api-credentials.md#renew-from-another-language")
+    daily_job = read_shell_blocks("use/api-credentials.md#credentials-for-a-ci-job")[0]
     (tmp_path / "client").symlink_to(ROOT / "client")
     deployment.run_as_admin(create_user, tmp_path)
     names = ("SOUVERIX_CONTEXTS", "ADDR", "CERTS", "SERVER_NAME")
@@ -98,7 +98,7 @@ def test_guide_obtains_and_renews_a_certificate(deployment: Deployment, tmp_path
 
 @pytest.mark.usefixtures("grpcurl_binary")
 def test_guide_authenticates_an_ephemeral_job(deployment: Deployment, tmp_path: Path) -> None:
-    _, grant_role, job = read_shell_blocks("use/api.md#credentials-for-a-ci-job")
+    _, grant_role, job = read_shell_blocks("use/api-credentials.md#credentials-for-a-ci-job")
     deployment.run_as_admin(grant_role, tmp_path)
     shutil.copy(deployment.roots, tmp_path)
     token = deployment.provider.token("pipeline")

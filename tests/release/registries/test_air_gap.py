@@ -1,4 +1,4 @@
-"""Runs "Deliver a container image" from the air-gap guide with a real registry, cosign, podman and agent."""
+"""Runs "Deliver a container image across an air gap" with a real registry, cosign, podman and agent."""
 
 import os
 import re
@@ -24,7 +24,7 @@ from tools.lab.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(600)
 
-PAGE = "use/air-gap.md"
+PAGE = "use/air-gap-images.md"
 TOP, ZONE, NODE, RELAY = "global", "island", "pump-1", "relay-1"
 OWN, OTHER = oci_architecture(os.uname().machine), "s390x"
 
