@@ -67,6 +67,10 @@ class Snapshot:
             columns, freshness.now_ms, freshness.unreachable_domains(domains), freshness.unacknowledged_domains(domains)
         )
 
+    def is_unreachable(self, domain: str) -> bool:
+        """Returns whether a domain's controller is unreachable, so that the state of its nodes is only last known."""
+        return domain in self._unreachable_domains
+
     def column(self, name: str, rows: Rows = ALL_ROWS) -> Column:
         """Returns the selected rows of a stored or computed column."""
         if name == "trust":

@@ -463,3 +463,14 @@ def test_a_job_waits_for_a_former_site_that_its_region_does_not_count_yet(sites:
 
     rollout = fleet.root.api.GetRollout(rollout_pb2.GetRolloutRequest(name="domains/global/jobs/restart")).rollout
     assert (remote.restarts, rollout.state) == ([], rollout_pb2.ROLLOUT_STATE_TAIL)
+
+
+def test_an_upstream_plan_does_not_claim_that_a_sites_own_rollout_would_stall(sites: Sites, island: Controller) -> None:
+    root = sites.fleet.root
+    sites.fleet.add_node("n1", island)
+    carry(sites, island, root)
+
+    plan = root.ctl("create policy island/radio --config app:channel=6 --max-unavailable 1 --dry-run").out
+
+    assert "the change arrives there with the next sync or bundle" in plan
+    assert "blocker" not in plan

@@ -86,7 +86,9 @@ def plan_rollout(
     if partial_rows is not None:
         waves[np.isin(rows, partial_rows)] = len(strategy.waves)
     if not is_ready.any():
-        blockers.append("no node can be updated now, so the rollout would wait for a canary")
+        # A disconnected site runs the rollouts of its own policies, and may well reach its nodes.
+        if not snapshot.is_unreachable(owner) or state.authority.records[owner].master_of_record == state.controller:
+            blockers.append("no node can be updated now, so the rollout would wait for a canary")
     elif not is_reachable(snapshot, rows[waves == 0]).any():
         if strategy.waves[0].node_filter:
             reason = "its filter matches no connected node that would change"
