@@ -123,7 +123,7 @@ def transition(aspect: str, body: Message, age_s: int, principal: str = "") -> h
     )
 
 
-async def test_histories_are_shown_oldest_first(serve: Serve, controller: ScriptedController) -> None:
+async def test_events_of_a_single_kind_show_their_details(serve: Serve, controller: ScriptedController) -> None:
     lost = connectivity_pb2.LinkState(
         mode=AUTONOMOUS,
         previous_mode=LIVE,
@@ -164,6 +164,13 @@ async def test_histories_are_shown_oldest_first(serve: Serve, controller: Script
     assert document["events"][1]["record"]["document"]["reason"] == "connection_lost"
 
 
+async def test_the_default_period_of_fleet_events_ends_at_until(serve: Serve, controller: ScriptedController) -> None:
+    controller.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse())
+    await ctl("get", "events", "--until", "2026-02-27T03:45:00Z", "--server", await serve(controller))
+    [request] = controller.requests(node_pb2.ListEventsRequest)
+    assert request.start_time.ToJsonString() == "2026-02-26T03:45:00Z"
+
+
 async def test_node_events_are_shown_with_node_timestamps(serve: Serve, controller: ScriptedController) -> None:
     event = observation_pb2.LocalEvent(
         event_time=ago(7200),
@@ -180,7 +187,7 @@ async def test_node_events_are_shown_with_node_timestamps(serve: Serve, controll
     command = ("get", "events", "n1", "--kind", "local", "--severity", "warning", "--server", address)
     shown = (await ctl(*command)).out.splitlines()[1]
     assert shown.split() == [
-        "-", "2h", "-", "-", "-", "ERROR", "-", "backup", "backup_failed", "no", "space", "left", "size_gb=3",
+        "-", "2h", "-", "-", "ERROR", "backup", "backup_failed", "no", "space", "left", "size_gb=3",
     ]  # fmt: skip
     [request] = controller.requests(node_pb2.ListEventsRequest)
     assert request.min_severity == observation_pb2.EVENT_SEVERITY_WARNING

@@ -1,5 +1,6 @@
 """Commands that show a node's recorded history, its observations, and the events derived from them."""
 
+import time
 from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any
@@ -47,7 +48,7 @@ OBSERVED_ASPECTS = (
 )
 
 #: The default period of `get events` without a node.
-FLEET_EVENTS_PERIOD = "24h"
+FLEET_EVENTS_PERIOD_H = 24
 
 
 def _format_status(event: history_pb2.NodeEvent) -> str:
@@ -153,7 +154,7 @@ TIMELINE_COLUMNS: Columns = {
     Minor("BY"): "principal",
     "MESSAGE": "text",
 }
-#: For each `--kind` whose events have a stored record: its type, and the columns that replace KIND and MESSAGE.
+#: For each `--kind` whose events have a stored record: its type, and the columns that show its fields.
 _RECORD_COLUMNS: dict[str, tuple[type[Any], Columns]] = {
     "phase": (
         lifecycle_pb2.LifecycleState,
@@ -180,7 +181,7 @@ _RECORD_COLUMNS: dict[str, tuple[type[Any], Columns]] = {
     ),
     "local": (
         observation_pb2.LocalEvent,
-        {"PROGRAM": "program", "EVENT": "type", "MESSAGE": "text", "VALUES": _format_values},
+        {"SEVERITY": "severity", "PROGRAM": "program", "EVENT": "type", "MESSAGE": "text", "VALUES": _format_values},
     ),
 }
 
@@ -198,8 +199,12 @@ def _select_timeline_columns(kinds: Sequence[str]) -> Columns:
         [cell] = format_row({heading: record_columns[heading]}, record)
         return cell
 
-    common_columns = {name: source for name, source in TIMELINE_COLUMNS.items() if name not in ("KIND", "MESSAGE")}
-    return common_columns | {heading: partial(format_cell, heading) for heading in record_columns}
+    columns = {
+        name: source for name, source in TIMELINE_COLUMNS.items() if name in ("NODE", "TIME", "RECEIVED", "DOMAIN")
+    }
+    if record_type is not observation_pb2.LocalEvent:
+        columns |= {"FROM": "previous_state", "STATE": TIMELINE_COLUMNS["STATE"], "BY": "principal"}
+    return columns | {heading: partial(format_cell, heading) for heading in record_columns}
 
 
 @verbs.get.command("events", short_help="List the history of one node or of many, newest first.")
@@ -223,7 +228,7 @@ def _select_timeline_columns(kinds: Sequence[str]) -> Columns:
 @option(
     "--since TIME",
     "Show only events received since this time: 2026-02-27T03:45:00Z, or a relative duration such as 7d. "
-    f"Default: the whole history of a NODE, and otherwise {FLEET_EVENTS_PERIOD}.",
+    f"Default: no limit for one NODE, and otherwise {FLEET_EVENTS_PERIOD_H}h before --until.",
     "start_time",
     type=time_ago,
 )
@@ -240,7 +245,8 @@ def get_events(session: Session, name: str, **option_values: Any) -> None:
     """
     request = node_pb2.ListEventsRequest(node=options.short_name(name))
     if option_values["start_time"] is None and not name:
-        option_values["start_time"] = time_ago(FLEET_EVENTS_PERIOD)
+        end_s = time.time() if option_values["end_time"] is None else option_values["end_time"].seconds
+        option_values["start_time"] = Timestamp(seconds=max(0, int(end_s) - FLEET_EVENTS_PERIOD_H * 3600))
     start_time = option_values["start_time"]
     empty_note = "no events" if start_time is None else f"no events since {format_time(start_time)}"
     columns = _select_timeline_columns(option_values["kinds"])
