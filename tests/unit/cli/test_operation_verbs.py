@@ -73,7 +73,7 @@ async def test_conflict_values_are_shown_and_the_losing_value_is_restored(
     assert "events/a1/region-a-control/1/control/4" in listed.out
     assert "2026-02-27T03:45:00.005Z" in shown.out
     assert "unconfirmed" in shown.out
-    assert "--winner CONTROLLER --sequence SEQUENCE" in shown.out + shown.err
+    assert "--winner CONTROLLER\n" in shown.out + shown.err
     assert restored.exit_code == ExitCode.OK
     (sent,) = controller.requests(conflict_pb2.RestoreConflictValueRequest)
     assert (sent.name, sent.controller, sent.sequence) == ("conflicts/k1", "a1-control", 9)
@@ -298,7 +298,7 @@ async def test_sync_now_succeeds_only_when_in_sync(serve: Serve, controller: Scr
 
 
 def governed_by(record: authority_pb2.AuthorityRecord) -> domain_pb2.Domain:
-    return domain_pb2.Domain(id="a1", authority=domain_pb2.DomainAuthority(record=record))
+    return domain_pb2.Domain(id="a1", authority=domain_pb2.DomainAuthority(record=record, term_path=[1, record.term]))
 
 
 async def test_a_transfer_can_be_waited_for(serve: Serve, controller: ScriptedController) -> None:
@@ -318,7 +318,7 @@ async def test_a_transfer_can_be_waited_for(serve: Serve, controller: ScriptedCo
     at_once = await ctl(*arguments)
     waited = await ctl(*arguments, "--wait", "--wait-timeout", "10s")
     assert "m1 was asked to release the domain to m2" in at_once.out
-    assert "master-of-record is m2, term 3" in waited.out
+    assert "master-of-record is m2, term 1.3" in waited.out
 
 
 async def test_a_forced_transfer_needs_a_reason(serve: Serve, controller: ScriptedController) -> None:

@@ -183,7 +183,8 @@ def transfer(session: Session, domain: str, **option_values: Any) -> None:
         with session.output.busy(f"waiting for {record.master_of_record} to release {domain}"):
             reply.domain.CopyFrom(_wait_for_transfer(session, domain, duration_seconds(option_values["wait_timeout"])))
         record = reply.domain.authority.record
-    outcome = f"{domain}: master-of-record is {record.master_of_record}, term {record.term}"
+    term = ".".join(map(str, reply.domain.authority.term_path))
+    outcome = f"{domain}: master-of-record is {record.master_of_record}, term {term}"
     if record.next_master:
         outcome = f"{domain}: {record.master_of_record} was asked to release the domain to {record.next_master}"
     present_write(session, reply, outcome, reply.domain.authority.etag)

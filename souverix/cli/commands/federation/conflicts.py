@@ -88,7 +88,10 @@ def describe_conflict(session: Session, name: str) -> None:
     if conflict.aspect == aspect_names.AUTHORITY:
         output.note(f"to resolve it: souverixctl federation transfer-authority {conflict.domain} --to CONTROLLER")
     else:
-        output.note(f"to keep one value: {command} --winner CONTROLLER --sequence SEQUENCE")
+        needs_sequence = len({value.controller for value in conflict.values}) < len(conflict.values)
+        output.note(
+            f"to keep one value: {command} --winner CONTROLLER{' --sequence SEQUENCE' if needs_sequence else ''}"
+        )
 
 
 def _build_diff_rows(diff: conflict_pb2.ConflictDiff) -> list[tuple[str, str, str]]:
