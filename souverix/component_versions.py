@@ -11,7 +11,7 @@ class VersionDifference(NamedTuple):
     """The severity and kind of a mismatch between the desired and the actual version."""
 
     severity: drift_pb2.DriftSeverity
-    #: A stable identifier for the kind of difference (docs/concepts/twins.md).
+    #: A stable identifier for the kind of difference (docs/reference/twins.md).
     impact: str
 
 

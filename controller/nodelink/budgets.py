@@ -1,4 +1,4 @@
-"""Limits how many bytes each node may add to the event log (docs/concepts/twins.md).
+"""Limits how many bytes each node may add to the event log (docs/reference/twins.md).
 
 Each account is a single timestamp, `paid_until_ms`, as in the generic cell rate algorithm (GCRA). Sending data advances
 the timestamp by size / rate. Invariant: a node may only send while the timestamp is at most one burst ahead of the

@@ -1,4 +1,4 @@
-"""Encrypts secret values for their target node or domain (docs/use/policies.md)."""
+"""Encrypts secret values for their target node or domain (docs/use/secrets.md)."""
 
 import time
 from collections.abc import Sequence

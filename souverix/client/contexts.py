@@ -210,7 +210,7 @@ class ContextsFile(NamedTuple):
         except FileNotFoundError:
             return cls(path, "", {})
         except (OSError, ValueError, TypeError) as error:
-            raise BadInput(f"{path}: {error}", "see docs/use/api.md for the file format") from error
+            raise BadInput(f"{path}: {error}", "see docs/reference/python-client.md for the file format") from error
         return cls(path, str(document.get("default", "")), contexts)
 
     def describe_missing(self, entry: str) -> str:

@@ -1,7 +1,7 @@
 """Computes edge health on every request. Health is never stored.
 
 Health is unknown in any part of the fleet that this controller cannot reach. The time at which contact was lost comes
-from node connectivity and controller link states (see docs/concepts/twins.md).
+from node connectivity and controller link states (see docs/reference/twins.md).
 """
 
 import enum

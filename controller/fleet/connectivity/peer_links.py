@@ -1,7 +1,7 @@
 """Tracks the state of the sync links between this controller and its peers.
 
 A controller cannot directly observe the links downstream of its children. Each end of a link therefore records the
-link's transitions as events, which replicate like any other (docs/concepts/twins.md). A link with no record has
+link's transitions as events, which replicate like any other (docs/reference/twins.md). A link with no record has
 never been up. After its first sync, a healthy link only writes records for periodic syncs.
 
 Callers pass times in monotonic seconds. A time of None means "never".

@@ -1,4 +1,4 @@
-"""Merges policies and a node's override into the node's effective state (docs/use/policies.md).
+"""Merges policies and a node's override into the node's effective state (docs/reference/policies.md).
 
 The constraints and each component's version, configuration and updater are resolved independently. From lowest to
 highest precedence, the sources are:

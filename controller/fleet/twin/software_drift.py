@@ -17,7 +17,7 @@ class SoftwareDifference(NamedTuple):
     """
 
     severity: drift_pb2.DriftSeverity = drift_pb2.DRIFT_SEVERITY_UNSPECIFIED
-    #: A stable keyword for the kind of difference (docs/concepts/twins.md).
+    #: A stable keyword for the kind of difference (docs/reference/twins.md).
     impact: str = ""
     #: The value that a waiver must accept: the installed version, or the digest if only the content differs.
     actual: str = ""

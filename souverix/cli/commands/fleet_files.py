@@ -1,6 +1,6 @@
 """`souverixctl diff`, `apply` and `export`, which manage the fleet declaratively.
 
-See docs/use/policies.md.
+See docs/use/gitops.md.
 """
 
 import json

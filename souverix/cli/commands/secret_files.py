@@ -1,4 +1,4 @@
-"""Encrypts the secrets in resource files, so that the files can be committed (docs/use/policies.md)."""
+"""Encrypts the secrets in resource files, so that the files can be committed (docs/use/secrets.md)."""
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache

@@ -1,4 +1,4 @@
-"""Decrypts, re-encrypts and masks the secrets in a node's configurations (docs/use/policies.md).
+"""Decrypts, re-encrypts and masks the secrets in a node's configurations (docs/use/secrets.md).
 
 The secrets key is a file in the state directory. The agent generates it and publishes the public key. The updater
 service also reads it, so this module must not import gRPC, protobuf or asyncio.
