@@ -75,4 +75,6 @@ def reading_with_demo(directory: Path) -> Iterator[Reader]:
         with mock.patch.dict(os.environ, SOUVERIX_CONTEXTS=str(contexts)):
             populate(demo)
         with serve_faults(demo) as fault_socket:
-            yield Reader(directory / "home", f"PYTHONPATH={PROJECT}\n{env_script(demo, contexts, fault_socket)}")
+            # The environment file unsets SOUVERIX_CONTEXT, so restore any value that the reader has exported since.
+            profile = f"PYTHONPATH={PROJECT}\n{env_script(demo, contexts, fault_socket)}\n. ~/.variables"
+            yield Reader(directory / "home", profile)

@@ -162,7 +162,7 @@ def test_a_node_cannot_replace_its_first_hardware() -> None:
 
 
 def test_the_documentation_has_the_same_table() -> None:
-    page = (Path(__file__).parents[4] / "docs/concepts/twins.md").read_text()
+    page = (Path(__file__).parents[4] / "docs/reference/twins.md").read_text()
     assert "\n".join(f"| `{d.name}` | {d.limit:g} | {d.text} |" for d in TrustConcern) in page
 
 
