@@ -81,7 +81,7 @@ def test_stolen_zone(fleet: Fleet) -> None:
         fleet.advance(seconds=20)
         assert delivered_config(online) == {"owner": "thief"}
 
-        follow_guide(fleet, "security/certificates.md#recover-from-a-stolen-zone", since, zone)
+        follow_guide(fleet, "security/compromise.md#recover-from-a-stolen-zone", since, zone)
 
     offline.start()
     root.ctl("create policy global/new --config app:host=new --yes")
@@ -172,7 +172,7 @@ def test_stolen_region(fleet: Fleet) -> None:
     thief.send_bundle(site, "--full")
     create_policy(site, "site-1/genuine")
 
-    output = follow_guide(fleet, "security/certificates.md#recover-from-a-stolen-region", since, region, site)
+    output = follow_guide(fleet, "security/compromise.md#recover-from-a-stolen-region", since, region, site)
 
     offline.start()
     root.ctl("create policy global/new --config app:host=new --yes")
@@ -216,7 +216,7 @@ def test_stolen_root(fleet: Fleet) -> None:
     thief.send_bundle(site, "--full")
     create_policy(site, "site-1/genuine")
 
-    output = follow_guide(fleet, "operate/disaster-recovery.md#recover-from-a-stolen-root", since, root, site)
+    output = follow_guide(fleet, "operate/root-recovery.md#recover-from-a-stolen-root", since, root, site)
 
     root.ctl("create policy global/new --config app:host=new --yes")
     create_policy(thief, "global/late")

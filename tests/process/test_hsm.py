@@ -142,7 +142,7 @@ def test_hsm_outage_blocks_only_certificate_issuance(federation: LocalFederation
 def test_documented_commands_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}:{os.environ['PATH']}")
     with create_softhsm(tmp_path, monkeypatch) as hsm:
-        script = "".join(read_shell_blocks("security/hardware.md#store-keys-in-an-hsm"))
+        script = "".join(read_shell_blocks("security/hsm.md"))
         subprocess.run(["bash", "-exc", script], cwd=tmp_path, check=True)
         signer = load_pem_public_key((tmp_path / "release.pub").read_bytes())
         assert is_supported(signer)

@@ -33,7 +33,8 @@ class ReleaseManager(Reader):
 
     def add_rotation_keys(self) -> None:
         """Lets Alice and Bob rotate the guide's pins, and writes the next generation."""
-        pins = tomlkit.loads((self.home / "pins.toml").read_text()).unwrap() | {"threshold": 2}
+        pins = tomlkit.loads((self.home / "pins.toml").read_text()).unwrap()
+        pins["threshold"] = 2
         for name in ("alice", "bob"):
             key = self.run(f"openssl genpkey -algorithm ed25519 -out {name}.pem; openssl pkey -in {name}.pem -pubout")
             pins["signers"][name] = {"public_key": key, "signs_pins": True}

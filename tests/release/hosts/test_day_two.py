@@ -188,7 +188,7 @@ def test_autonomy_sync_mode_and_conflict_strategy_can_be_changed(fleet: Fleet) -
 
 
 def test_the_signing_key_of_three_replicas_is_replaced(fleet: Fleet) -> None:
-    fleet.run_guide("security/certificates.md#change-a-signing-key")
+    fleet.run_guide("security/signing-keys.md#change-a-signing-key")
     fleet.write_in("global", "zone-1", "zone-2")
     fleet.wait_for_nodes("edge-7")
 

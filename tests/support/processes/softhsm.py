@@ -18,7 +18,7 @@ PIN = "only-for-a-trial"
 
 
 class SoftHsm:
-    """A token with the files described in docs/security/hardware.md."""
+    """A token with the files described in docs/security/hsm.md."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
