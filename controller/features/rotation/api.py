@@ -156,7 +156,11 @@ class RotationService(ServicePart):
                 return phases.apply_step(trust, step, now_ms), ""
             stragglers = self._build_status(state_view, trust).stragglers
             blocker_count = stragglers.blocking_count + (not request.skip_offline) * stragglers.offline_count
-            names = summarize_names([straggler.principal for straggler in stragglers.listed], MAX_LISTED_NAMES)
+            principals = [
+                straggler.principal + ("" if straggler.domain == request.domain else f" in {straggler.domain}")
+                for straggler in stragglers.listed
+            ]
+            names = summarize_names(principals, MAX_LISTED_NAMES)
             if blocker_count and not request.force:
                 raise RotationNotReady(
                     f"the CA rotation for {request.domain} is still waiting for {names}; run "

@@ -51,7 +51,8 @@ group = Verbs(
     help="Rotate a domain CA or the root CA.\n\n"
     "`start` distributes the new CA, `switch` activates it, and `finish` withdraws the old CA. Each "
     "phase waits until all controllers and nodes have completed the previous phase. These commands "
-    "also update the certificates in your own contexts.\n\n"
+    "also update the certificates in your current context, and in your other contexts that have a server "
+    "name.\n\n"
     "\b\n"
     "souverixctl pki rotation start edge-zone-a1\n"
     "souverixctl pki rotation switch edge-zone-a1\n"
@@ -277,11 +278,11 @@ def _advance_rotation(
             return
     if session.output.is_table:
         _show_stragglers(session, _fetch_rotation(session, request.domain))
+    skip_hint = "" if request.skip_offline else ", use --skip-offline to ignore OFFLINE nodes and relays"
     raise WaitedTooLong(
         f"timed out waiting for all principals to catch up with the CA rotation in {request.domain}; "
         "nothing was changed",
-        "retry later, use --skip-offline to ignore OFFLINE nodes and relays, or use --force to "
-        "continue without waiting for any of them",
+        f"retry later{skip_hint}, or use --force to continue without waiting for any of them",
     )
 
 

@@ -171,8 +171,9 @@ async def test_switch_waits_for_a_zone_that_disconnected_before_signing(tree: Ro
     await tree.stop(ZONE)
     await to_thread(tree.operator.sign, ROOT)
     await until(lambda: tree.lists_only(ROOT, f"controller:{ZONE}-control"), "the zone alone")
-    switch = AdvanceRotationRequest(domain=ROOT, step=SWITCH)
-    assert (await expect_api_error(tree.operator.call, switch)).reason == "ROTATION_NOT_READY"
+    error = await expect_api_error(tree.operator.call, AdvanceRotationRequest(domain=ROOT, step=SWITCH))
+    assert error.reason == "ROTATION_NOT_READY"
+    assert f"controller:{ZONE}-control in {ZONE};" in error.message
 
 
 async def test_node_that_missed_two_rotations_recovers_only_with_its_pinned_key(tree: RotationTree) -> None:
