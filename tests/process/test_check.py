@@ -129,3 +129,11 @@ def test_node_check_rejects_the_same_errors_as_startup(federation: LocalFederati
     passed = checked(node, '[components.app]\nupdater = "none"')
     assert (passed.returncode, "components.app.updater" in passed.stderr) == (0, True), passed
     assert not (federation.directory / "state").exists()
+
+    component = f'[components.app]\nupdater = "files"\nenvironment.DIRECTORY = "{federation.directory}/app"'
+    passed = checked(node, component)
+    assert ("does not exist" in passed.stderr, "pinned signers" in passed.stdout) == (True, False), passed
+    (federation.directory / "app").mkdir()
+    file.with_suffix(".pins.toml").touch()
+    passed = checked(node, component)
+    assert ("does not exist" in passed.stderr, "pinned signers" in passed.stdout) == (False, True), passed

@@ -111,6 +111,10 @@ def find_config_warnings(settings: Settings) -> Iterator[Finding]:
             yield Finding(
                 CheckStep.SETTINGS, CheckOutcome.WARNING, message, "install the executable or correct the path"
             )
+    for name, component in settings.components.items():
+        if (directory := component.environment.get("DIRECTORY")) and _is_missing(directory):
+            message = f"components.{name}: DIRECTORY {directory} does not exist, so the component cannot be updated"
+            yield _warning(message, "create the directory or correct the path")
     # The scripts of releases are not part of the configuration, and their problems are reported to the controller.
     without_releases = replace(settings.service_settings, scripts=replace(settings.scripts, allow_releases=False))
     for problem in ScriptSources(without_releases, Path(settings.state_dir)).list_scripts().problems:
@@ -124,6 +128,15 @@ def find_config_warnings(settings: Settings) -> Iterator[Finding]:
         yield Finding(
             CheckStep.SETTINGS, CheckOutcome.WARNING, message, "make the service user the owner of the directory"
         )
+
+
+def _is_missing(path: str) -> bool:
+    """Returns whether a path is known not to exist. The updater service may reach paths that the agent cannot."""
+    try:
+        Path(path).stat()
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)
+    return False
 
 
 def _find_applications_problem(settings: Settings) -> str:

@@ -1,6 +1,7 @@
 """The `souverix-node check`, `doctor` and `support-bundle` commands."""
 
 import contextlib
+import os
 import re
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from souverix.node.errors import AgentError, SettingsInvalid
 from souverix.node.settings import Settings
 from souverix.node.status import read_status
 from souverix.node.storage.node_secrets import KEY_FILE
+from souverix.node.updates.pin_files import pins_file_path
 from souverix.settings.addresses import split_addresses
 from souverix.settings.commands import StrictCommand
 from souverix.settings.options import combined, option
@@ -70,6 +72,8 @@ def check_command(config: Path | None, **options: Any) -> None:
         settings = load_installation(installation).settings
         for warning in (*find_config_warnings(settings), *find_pin_warnings(installation.file, settings)):
             click.echo(f"warning: {warning.message}; {warning.fix}", err=True)
+        if installation.file and os.path.lexists(pins := pins_file_path(installation.file)):
+            click.echo(f"pinned signers: {pins}")
     kind = "relay" if installation.is_relay else "node"
     click.echo(f"configuration of {kind} {settings.node} is valid (checked as user {user})")
 
