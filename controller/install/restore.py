@@ -250,10 +250,6 @@ def _print_restore_result(restore_result: RestoreResult, config: ControllerConfi
             "this replica is the first member of a new etcd cluster. Add the other replicas with "
             "`join` instead of restoring them"
         )
-    if config.parent and not restore_result.later_commits:
-        click.echo(
-            "next: start the controller, and unless it is air-gapped, run `souverixctl federation sync-now` there"
-        )
 
 
 def _print_file_notes(restore_result: RestoreResult) -> None:

@@ -71,6 +71,7 @@ async def test_conflict_values_are_shown_and_the_losing_value_is_restored(
     )  # fmt: skip
     assert listed.out == same.out
     assert "events/a1/region-a-control/1/control/4" in listed.out
+    assert "region-a-control" in listed.out.split()
     assert "2026-02-27T03:45:00.005Z" in shown.out
     assert "unconfirmed" in shown.out
     assert "--winner CONTROLLER\n" in shown.out + shown.err

@@ -1,5 +1,6 @@
 """Commands that show and resolve conflicts, which are concurrent writes to the same key."""
 
+from functools import partial
 from typing import Any
 
 import click
@@ -18,20 +19,21 @@ from souverix.settings.options import option
 from souverix.v1 import aspect_names, conflict_pb2
 
 
-def _format_winner(conflict: conflict_pb2.Conflict) -> str:
+def _format_winner(field: str, conflict: conflict_pb2.Conflict) -> str:
     if conflict.state == conflict_pb2.CONFLICT_STATE_RESOLVED:
         return "(superseded)"
-    return next((value.event for value in conflict.values if value.winner), "")
+    return next((getattr(value, field) for value in conflict.values if value.winner), "")
 
 
 COLUMNS: Columns = {
     "CONFLICT": lambda conflict: conflict.name.removeprefix("conflicts/"),
     **build_field_columns("domain", "resource", "aspect"),
     Minor("VALUES"): lambda conflict: str(len(conflict.values)),
-    "WINNER": _format_winner,
+    "WINNER": partial(_format_winner, "controller"),
     "REASON": "win_reason",
     "STATE": "state",
     Minor("RECORDED"): "record_time",
+    Minor("WINNING EVENT"): partial(_format_winner, "event"),
 }
 
 DIFF_HEADERS = ("FIELD", "FROM", "TO")
