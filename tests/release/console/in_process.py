@@ -4,10 +4,11 @@ Playwright intercepts the browser's requests, and the real console answers them 
 clock stands still between requests, so a state lasts until the test advances the clock.
 """
 
+# ruff: noqa: SLF001 asyncio has no public functions to suspend a loop or a task
 import asyncio
 import re
 from collections.abc import Awaitable, Iterator
-from contextlib import AsyncExitStack, contextmanager
+from contextlib import AsyncExitStack, ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -40,12 +41,15 @@ def _allow_nested_loops(patch: pytest.MonkeyPatch) -> None:
     run_until_complete = asyncio.BaseEventLoop.run_until_complete
 
     def run_nested(loop: asyncio.BaseEventLoop, work: Awaitable[Any]) -> Any:
-        suspended = asyncio._get_running_loop()  # noqa: SLF001 asyncio has no public equivalent
-        asyncio._set_running_loop(None)  # noqa: SLF001
-        try:
+        with ExitStack() as stack:
+            if suspended := asyncio._get_running_loop():
+                # The current task belongs to the thread, and a route handler runs inside one of Playwright's tasks.
+                if task := asyncio.current_task():
+                    asyncio._leave_task(suspended, task)
+                    stack.callback(asyncio._enter_task, suspended, task)
+                asyncio._set_running_loop(None)
+                stack.callback(asyncio._set_running_loop, suspended)
             return run_until_complete(loop, work)
-        finally:
-            asyncio._set_running_loop(suspended)  # noqa: SLF001
 
     patch.setattr(asyncio.BaseEventLoop, "run_until_complete", run_nested)
 
