@@ -57,7 +57,8 @@ def finish_recovery(federation: LocalFederation) -> Ctl:
     federation.wait_for_leader(ROOT)
     ctl, proof = Ctl.at(federation, ROOT), run_controller("restore", "--print-proof", config).out
     ctl("federation", "confirm-membership", "--reason=stolen", "--yes", f"--restore-proof={proof.strip()}")
-    ctl("create", "policy", "global/after", "--config=app:after=1")
+    # Without --yes, the CLI would ask for confirmation while the zone has not reconnected.
+    ctl("create", "policy", "global/after", "--config=app:after=1", "--yes")
 
     @eventually
     def _() -> None:
