@@ -79,7 +79,8 @@ def test_a_release_is_exported_reviewed_and_imported(browser: Browser, tmp_path:
             check_accessibility(at_island)
             at_island.get_by_role("link", name="Import a bundle").click()
             upload(at_island, [corrupt, *others])
-            expect(at_island.locator("main .alert")).to_contain_text("truncated")
+            expect(at_island.get_by_text(f"{corrupt.name}: skipped")).to_contain_text("truncated")
+            expect(at_island.locator("main .alert")).to_contain_text("missing, such as volume 1 of")
             check_accessibility(at_island)
 
             at_island.get_by_role("button", name="Close").click()
