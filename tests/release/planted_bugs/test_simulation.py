@@ -39,7 +39,7 @@ FIRST_SEEDS = {
     "parent-never-answers": 5,
     "parents-uncompared": 112,
     "passed-on-forgotten": 66,
-    "pruned-at-once": 4,
+    "pruned-at-once": 81,
     "pruned-batches-unverified": 7,
     "refused-takes-place": 84,
     "signatures-unverified": 24,
