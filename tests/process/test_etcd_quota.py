@@ -86,7 +86,7 @@ def test_node_status_is_last_known_while_the_alarm_keeps_a_controller_from_leadi
             with lab.clients("global") as clients:
                 return list(clients.stub.ListNodes(node_pb2.ListNodesRequest(filter=node_filter)).nodes)
 
-        wait_until(lambda: list_nodes("mode = LIVE"), "the node's connection")
+        wait_until(lambda: list_nodes("mode = LIVE AND health = OK"), "the node's first report")
         asyncio.run(exhaust_quota(lab.etcd_endpoint("global")))
         lab.processes["global/r1"].stop()
         agent.stop()
