@@ -91,7 +91,7 @@ FAULTS = {
     "zones-override-freezes": Fault(
         _without(freeze_checks),
         "freeze was overridden",
-        [("configure_by_command", {**_OPERATOR, "overrides": True})],
+        [("restart_by_command", {**_OPERATOR, "overrides": True})],
         "a freeze",
     ),
     "tags-leave-policies": Fault(
