@@ -22,7 +22,7 @@ from controller.fleet.attention.signals import FormerDomain, RejectedGrant, Reti
 from controller.sync.pending_grants import check_grant_received, describe_missing_grant, describe_rejected_grant
 from federation.events.aspects import BATCH_DECISION, KEY_GRANT, STREAM_REVOKED
 from federation.events.codec import stream_from_message
-from federation.sync.grants import GrantRejected, read_grant, verify_grant
+from federation.sync.grants import GrantRejected, find_grant_blocker, read_grant, verify_grant
 from federation.writes.domains import retire_domain
 from federation.writes.moves import MoveTrigger, advance, close_writers, coordinated_moves
 from federation.writes.proposal import Proposal
@@ -176,6 +176,17 @@ def _require_rebuild_item(source: Controller, successor: Controller) -> None:
     if rejected is fleet.root:
         raise InvariantViolated("I15", f"no attention item of {rejected.name} says {advice!r}")
     _require_site_item(rejected, advice)
+
+
+def has_pending_grant(zone: Controller) -> bool:
+    """Returns whether a zone's grant passes `PendingGrants.verify`, so that a `child-unknown` item says to admit it."""
+    parent = zone.fleet.controller_of_domain[zone.parent_domain]
+    child, state = leader_of(zone), leader_of(parent).state
+    grant = child.search(read_grant(child.state, zone.domain, parent.name))
+    try:
+        return not find_grant_blocker(state, verify_grant(state, parent.domain, grant))
+    except GrantRejected:
+        return False
 
 
 def require_rejoin_item(zone: Controller) -> None:

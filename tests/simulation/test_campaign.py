@@ -94,6 +94,7 @@ def test_invariants_hold_for_regression_disasters(seed: int, monkeypatch: pytest
         pytest.param(1200632, id="an operator accepts events whose key both their writer and its parent have lost"),
         pytest.param(1200908, id="a child returns a collapsed batch to its rebuilt parent"),
         pytest.param(1101642, id="a key is retired during an undetected rollback"),
+        pytest.param(323, id="a grant becomes valid when another zone returns the lost key that signed it"),
     ],
 )
 def test_invariants_hold_for_regression_restores(seed: int) -> None:

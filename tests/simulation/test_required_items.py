@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 
-from tests.simulation.attention import follow_attention_items, retire
+from tests.simulation.attention import follow_attention_items, has_pending_grant, retire
 from tests.simulation.disasters.administrator import Administrator
 from tests.simulation.disasters.fleet import DisasterFleet
 from tests.simulation.fleet import Fleet, leader_of
@@ -36,9 +36,11 @@ def test_a_zone_rejoins_only_if_an_item_reports_its_unverifiable_grant(is_air_ga
     fleet.settle()
 
     with mock.patch.object(administrator, "join") as join:
+        assert has_pending_grant(zone)
         with pytest.raises(InvariantViolated, match="no attention item"):
             administrator.rejoin(zone)
         with mock.patch.object(type(leader_of(fleet.victim).state.keys), "is_revoked", return_value=True):
+            assert not has_pending_grant(zone)
             with (
                 mock.patch(f"{PROBES}.grants.Condition", return_value=mock.Mock(message="")),
                 pytest.raises(InvariantViolated, match="no attention item"),

@@ -8,7 +8,7 @@ from controller.fleet.recovery import is_recovering
 from federation.events.identifiers import StreamId
 from federation.writes.stream_revocation import Position
 from tests.simulation import invariants
-from tests.simulation.attention import follow_attention_items
+from tests.simulation.attention import follow_attention_items, has_pending_grant
 from tests.simulation.backups import Backup
 from tests.simulation.declared_domains import PARTITIONED, choose_declared_domains
 from tests.simulation.disasters.administrator import Administrator, positions_of
@@ -108,6 +108,10 @@ class _Scenario:
         for zone in fleet.zones * 2:
             if self._is_unknown(zone) and fleet.declared is not None and zone in self._declared_zones:
                 self._run(partial(fleet.declared.declare, zone))
+                follow_attention_items(fleet, settle)
+            # Another zone's join can also return the lost key that signed this zone's grant.
+            if self._is_unknown(zone) and has_pending_grant(zone):
+                administrator.admit(zone)
                 follow_attention_items(fleet, settle)
             if self._is_unknown(zone):
                 administrator.rejoin(zone)
