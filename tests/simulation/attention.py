@@ -99,7 +99,7 @@ def _iter_actions(fleet: Fleet) -> Iterator[Action]:
             if not needs_replacement and is_grant_awaiting_acceptance(
                 leader.state, leader.identity.origin, controller.domain
             ):
-                yield from _accept_batches(controller, controller.domain)
+                yield from _decide_batches(controller, controller.domain)
             command = partial(grant_key, child=controller)
             yield from _ask_parent(parent, controller.domain, f"grants {controller.name} a key", command)
     for controller in members[1:]:
@@ -119,7 +119,7 @@ def _iter_actions(fleet: Fleet) -> Iterator[Action]:
                     command = partial(_repeat_transfer, domain=domain, master=master)
                     yield from _ask_parent(controller, domain, f"repeats a transfer of {domain}", command)
                 case [_, _, "unapplied-batches", _, domain] if "accept them" in item.message:
-                    yield from _accept_batches(controller, domain)
+                    yield from _decide_batches(controller, domain, may_discard="discard them" in item.message)
     for controller in members:
         state = leader_of(controller).state
         for move in coordinated_moves(state):
@@ -248,8 +248,11 @@ def _list_items(check: DomainCheck, at: Controller, domain: str) -> list[Conditi
     return list(check.evaluate(context, domain).conditions)
 
 
-def _accept_batches(at: Controller, domain: str) -> Iterator[Action]:
-    """Accepts the events whose key grant was lost or voided, or that a key retirement has missed."""
+def _decide_batches(at: Controller, domain: str, *, may_discard: bool = False) -> Iterator[Action]:
+    """Accepts the events whose key grant was lost or voided, or that a key retirement has missed.
+
+    Discards a forgery only if the parent could not have rejected it. Any other stored forgery must violate I11.
+    """
     for unapplied in find_unapplied_batches(leader_of(at).state):
         stream = unapplied.stream
         progress = leader_of(at).state.streams.get(stream_from_message(stream))
@@ -257,12 +260,16 @@ def _accept_batches(at: Controller, domain: str) -> Iterator[Action]:
             continue
         if unapplied.chain_hash not in (batch.signature.chain_hash.hex() for batch in progress.waiting):
             continue
-        writes = (write for batch in progress.waiting for write in batch.writes if write)
-        if not all(
+        writes = [write for batch in progress.waiting for write in batch.writes if write]
+        if may_discard and any(w.raw in at.fleet.history.unverifiable_forgeries for w in writes):
+            verb, verdict = "discards", controller_pb2.BATCH_DECISION_DISCARD
+        elif all(
             at.fleet.history.wrote((stream_from_message(stream), w.sequence), w.raw)
             and not w.principal.startswith(THIEF)
             for w in writes
         ):
+            verb, verdict = "accepts", controller_pb2.BATCH_DECISION_ACCEPT
+        else:
             continue  # The operator first confirms who wrote the batch.
         decision = records_pb2.UnappliedBatchDecision(
             controller=stream.controller,
@@ -272,7 +279,7 @@ def _accept_batches(at: Controller, domain: str) -> Iterator[Action]:
             first_sequence=unapplied.first_sequence,
             last_sequence=unapplied.last_sequence,
             chain_hash=bytes.fromhex(unapplied.chain_hash),
-            decision=controller_pb2.BATCH_DECISION_ACCEPT,
+            decision=verdict,
         )
         command = partial(
             Proposal.write,
@@ -283,7 +290,7 @@ def _accept_batches(at: Controller, domain: str) -> Iterator[Action]:
             principal=PRINCIPAL,
         )
         writer = at.fleet.by_name[stream.controller]
-        yield from _ask_parent(at, writer.domain, f"accepts {unapplied.name}", command)
+        yield from _ask_parent(at, writer.domain, f"{verb} {unapplied.name}", command)
 
 
 def _ask_parent(at: Controller, domain: str, description: str, command: Decide) -> Iterator[Action]:

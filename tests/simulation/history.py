@@ -156,6 +156,9 @@ class History:
     masters: dict[tuple[str, Term], str] = field(default_factory=dict)
     #: Streams with forged batches.
     forged: set[StreamId] = field(default_factory=set)
+    #: The forged events that a parent must store until an operator discards them. They are in the sender's own stream,
+    #: and name a key whose grant could still arrive.
+    unverifiable_forgeries: set[bytes] = field(default_factory=set)
     #: Timestamp bounds from arrival times at the root: each stream's batch end sequences, and their bounds.
     received_at_root: dict[StreamId, tuple[list[int], list[int]]] = field(default_factory=dict)
     #: For each deletion: the values that its writer had seen.

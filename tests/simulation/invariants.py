@@ -290,6 +290,8 @@ def _check_merge(fleet: Fleet, states: dict[str, FederationState], stored: Store
     pairs: defaultdict[Key, list[tuple[Dot, ...]]] = defaultdict(list)
     applied: defaultdict[Key, list[Write]] = defaultdict(list)
     for stream, write in stored:
+        if write.raw in fleet.history.unverifiable_forgeries:
+            continue  # The applied position passes a discarded event, whose value must not stand.
         if stream.lane is not Lane.AUDIT and write.sequence <= root.streams[stream].applied:
             applied[Key(stream.domain, write.subject, write.aspect)].append(write)
     fleet.history.figures.conflicts = 0

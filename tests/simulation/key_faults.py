@@ -144,6 +144,8 @@ class KeyFaults:
         signature = sign_chain(signer or signer_of("nobody"), stream, at + 1, chain_hash)
         if signer is None:
             signature.key_id = child.signer_for(state).key_id
+        if stream.origin.controller == child.name and not state.keys.has_key(child.name, signature.key_id):
+            self._fleet.history.unverifiable_forgeries.add(event)
         return event_pb2.EventBatch(
             stream=stream_to_message(stream), first_sequence=at + 1, events=[event], signature=signature
         )

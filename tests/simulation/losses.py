@@ -116,6 +116,8 @@ def _require_reports(
     for stream, write in iter_writes(commits):
         if stream.lane is Lane.AUDIT or write.aspect in ("dropped_events", "key_retirement"):
             continue  # I12 covers audit entries. A lost report or key retirement is written again.
+        if write.raw in holder.fleet.history.unverifiable_forgeries:
+            continue  # No controller wrote this event, and I11 requires an operator to discard it.
         name = identify(stream.domain, write)
         if name in accounted or holder.fleet.is_misdelivered(stream, holder):
             continue

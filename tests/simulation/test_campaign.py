@@ -81,6 +81,10 @@ def test_invariants_hold_for_regression_fleets(seed: int, monkeypatch: pytest.Mo
     simulate(seed)
 
 
+def test_an_operator_discards_a_forgery_that_names_a_key_whose_grant_was_lost() -> None:
+    assert simulate_fleet(434).history.unverifiable_forgeries
+
+
 @pytest.mark.parametrize("seed", [1181, 1194, 900004])
 def test_invariants_hold_for_regression_disasters(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     # These seeds reproduce their histories only with this limit.

@@ -99,6 +99,7 @@ def check_streams(state: FederationState, domain: str, limits: AttentionLimits, 
                 message += _MISSING_DOMAIN_ADVICE
             elif progress.waiting_reason in (KEY_UNKNOWN, KEY_NOT_VALID):
                 message += "; if the key grant was lost, confirm who wrote the batches and accept them"
+                message += ", or discard them if they are forged"
             kind, severity = STREAM_WAITING, Severity.MEDIUM
             if progress.waiting_reason == CONTEXT_UNKNOWN:
                 severity = Severity.HIGH
