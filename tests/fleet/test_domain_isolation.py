@@ -145,7 +145,7 @@ def test_no_list_names_a_hidden_upstream_policy_or_job(fleet: Fleet, east_admin:
     fleet.root.ctl("rollout pause global/for-west")
     kinds = ("policies", "jobs", "rollouts", "commands", "attention", "conflicts", "audit", "nodes", "domains")
 
-    for kind in (*kinds, "history east-1", "event-log"):
+    for kind in (*kinds, "events east-1", "event-log"):
         listing = fleet.root.ctl(f"get {kind} -o json", user=east_admin).out
         assert "for-west" not in listing, kind
     assert "domains/east/runs/global.for-east" in listing
