@@ -161,7 +161,7 @@ def decode_token[T](token: str, field: str, kind: type[T]) -> tuple[str, T]:
     """Decodes a token into its query digest and position. Raises `InvalidWrite` if the token is invalid."""
     if len(token) <= MAX_TOKEN_BYTES:
         try:
-            data = base64.b64decode(token + "=" * (-len(token) % 4), b"-_", validate=True)
+            data = base64.b64decode(token, b"-_", padded=False, ignorechars=b"")
             match json.loads(data):
                 case [version, str(query), position] if version == TOKEN_VERSION:
                     if isinstance(position, kind):

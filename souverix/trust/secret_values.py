@@ -235,7 +235,7 @@ def _decrypt_value(text: str, keys: Keys, path: SecretPath) -> Json:
             f"secret {field_path} was encrypted for key {key_id[:16]}, but this node has key {own_id}; set it again"
         )
     try:
-        data = base64.b64decode(ciphertext, altchars=b"-_", validate=True)
+        data = base64.b64decode(ciphertext, altchars=b"-_", ignorechars=b"")
         value: Json = json.loads(
             hpke_suite(key.public_key()).decrypt(data, key, _hpke_info(path, key_name)), parse_int=float
         )

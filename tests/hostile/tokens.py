@@ -1,7 +1,6 @@
 """Hostile user tokens, passed to OIDC authentication. `attack` adds the random mutations."""
 
 import base64
-import binascii
 import hashlib
 import hmac
 import json
@@ -82,6 +81,7 @@ class _UserTokens(InProcess):
         head, _, signature = self.originals[0].split(b".")
         other = self.originals[1].split(b".")[1]
         yield b".".join((head, other, signature))
+        yield self.originals[0] + b"+/"  # Standard Base64, which Python 3.15 warns about in URL-safe data.
         yield b".".join((head, _encoded(b"[" * DEEP), signature))
         yield b"." * DEEP
         yield b"a" * 10_000_000
@@ -98,10 +98,8 @@ class _UserTokens(InProcess):
                 yield signed_part + b"." + _encoded(hmac.digest(secret, signed_part, hashlib.sha256))
 
     def is_same(self, data: bytes, original: bytes) -> bool:
-        """Compares the signed text and the decoded signature, because Base64 encodings are not unique."""
-        signed_part, _, signature = data.rpartition(b".")
-        meant, _, genuine = original.rpartition(b".")
-        return signed_part == meant and _decoded(signature) == _decoded(genuine)
+        """Ignores only the signature's Base64 padding, which some issuers add."""
+        return data.rstrip(b"=") == original
 
     def take(self, data: bytes) -> str:
         try:
@@ -116,13 +114,6 @@ class _UserTokens(InProcess):
 
 def _encoded(data: bytes) -> bytes:
     return base64.urlsafe_b64encode(data).rstrip(b"=")
-
-
-def _decoded(text: bytes) -> object:
-    try:
-        return base64.urlsafe_b64decode(text + b"=" * (-len(text) % 4))
-    except ValueError, binascii.Error:
-        return text
 
 
 peoples_tokens = target_factory(_UserTokens)

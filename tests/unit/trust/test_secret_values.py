@@ -49,7 +49,7 @@ def test_list_can_be_reordered() -> None:
     assert decrypt_secrets({"users": users[::-1]}, KEY) == {"users": [{"key": "b"}, {"key": "a"}]}
 
 
-@pytest.mark.parametrize("damage", ["", "AAAA", "no base64!"])
+@pytest.mark.parametrize("damage", ["", "AAAA", "AA+/", "no base64!"])
 def test_corrupt_value_is_reported(damage: str) -> None:
     with pytest.raises(SecretUnreadable, match="secret a is corrupt"):
         decrypt_secrets({"a": f"souverix-secret:{encryption_key_id(KEY.public_key())}:{damage}"}, KEY)

@@ -78,7 +78,7 @@ def test_deleted_items_do_not_count_toward_the_page_size() -> None:
     assert pages(items, 2) == [["a", "c"]]  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("token", ["!", "bm9uc2Vuc2U", "W10", "x" * (MAX_TOKEN_BYTES + 1), "ü"])
+@pytest.mark.parametrize("token", ["!", "W1+/", "bm9uc2Vuc2U", "W10", "x" * (MAX_TOKEN_BYTES + 1), "ü"])
 def test_invalid_token_is_rejected(token: str) -> None:
     with pytest.raises(InvalidWrite) as exc_info:
         parse_page(node_pb2.ListNodesRequest(page_token=token))
