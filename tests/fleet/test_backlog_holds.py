@@ -251,6 +251,24 @@ def test_a_withdrawn_override_waits(sites: Sites, monkeypatch: pytest.MonkeyPatc
     assert node.versions == ["2.0-mistake"]
 
 
+def test_a_held_edit_is_delivered_if_the_rest_of_the_backlog_does_not_affect_its_node(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root, zone = sites.fleet.root, sites.fleet.add_controller("zone")
+    node, _ = (sites.add_node(name, zone) for name in ("n1", "n2"))
+    disconnect(sites, zone)
+    root.ctl("set desired-state n1 --version sip=2.0")
+    root.ctl("set desired-state n2 --version sip=2.0-mistake")
+    sync_until_withdrawal(sites, zone, monkeypatch)
+    sites.wait(30)
+    assert not node.versions
+
+    sites.fleet.heal(zone)
+    sites.wait(RECONNECT_TIME_S + 10)
+
+    assert node.versions == ["2.0"]
+
+
 @pytest.mark.parametrize("resource", ["desired-state n1", "policy zone/sip --yes"])
 def test_a_local_edit_does_not_release_the_held_value_that_it_keeps(
     sites: Sites, monkeypatch: pytest.MonkeyPatch, resource: str

@@ -81,6 +81,10 @@ def test_invariants_hold_for_regression_fleets(seed: int, monkeypatch: pytest.Mo
     simulate(seed)
 
 
+def test_a_node_receives_its_held_components_when_a_backlog_hold_ends() -> None:
+    simulate(541)
+
+
 def test_an_operator_discards_a_forgery_that_names_a_key_whose_grant_was_lost() -> None:
     assert simulate_fleet(434).history.unverifiable_forgeries
 

@@ -90,6 +90,8 @@ class Leader:
         self._latest_ms = 0
         #: By node name, the nodes whose permit waits for that node.
         self._permit_waiters: dict[str, dict[Node, None]] = {}
+        #: The nodes whose desired state was last built without the changes of an incomplete backlog, in order.
+        self._held_nodes: dict[Node, None] = {}
         self._unreachable: set[str] = set()
         self._pending_writes, self._is_scheduled = 0, False
         self.queue([*self._engine.domain_rollouts(), *rollouts.nodes.values()])
@@ -130,6 +132,10 @@ class Leader:
         self.queue(node for name, node in nodes.items() if name in names)
         for name in sorted(names):
             self.queue(self._permit_waiters.pop(name, ()))
+        if applied.holds_changed:
+            # As in `DriftCorrector`. The commit that ends a hold need not change any key that affects the nodes.
+            self.queue(self._held_nodes)
+            self._held_nodes.clear()
         affects_all = applied.authority_changed or applied.select_keys(DOMAIN_SPEC)
         self._rollouts.waves.note_nodes(nodes if affects_all else names)
 
@@ -305,6 +311,8 @@ class Leader:
         elif is_calling:
             maintained = self._desired.maintained_state(domain, node.name, self._now_ms())
             delivered, until_ms = maintained.apply, maintained.until_ms
+            if self._desired.is_backlog_held(domain, node.name):
+                self._held_nodes[node] = None
             if maintained.group_changes is not None:
                 recheck_ms = self._review_permit(node, maintained.group_changes)
                 until_ms = min(filter(None, (until_ms, recheck_ms)), default=None)
