@@ -68,7 +68,11 @@ def test_controller_scales_to_three_replicas_and_survives_losing_the_first(feder
 
     ctl("create", "policy", "global/before", "--version", "app=1")
     digests = {"before": upload("before")}
-    wait_until(lambda: ctl("get", "nodes").out.count(" LIVE ") == 3, "the nodes")
+
+    @eventually
+    def _() -> None:
+        nodes = ctl("get", "nodes").out
+        assert nodes.count(" LIVE ") == 3, nodes
 
     assert "move-log" in ctl.run("create", "token", "--replica", "r2").err
     move = ("move-log", "--config", settings, "--member-port", member_ports[1])
