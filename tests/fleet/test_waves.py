@@ -258,3 +258,34 @@ def test_a_resume_says_that_a_changed_release_keeps_the_rollout_paused(sites: Si
 
     assert "rollout global/sip is still paused" in resume.out
     assert "souverixctl rollout retry global/sip" in " ".join(resume.err.split())
+
+
+def test_an_undo_cancels_the_pending_update_of_a_borrowed_canary(sites: Sites) -> None:
+    """The node still reports version 1.0, so its report alone suggests that the undo changes no node."""
+    canary = sites.add_node(OUTSIDE_99_PERCENT)
+    sites.start(strategy := {"waves": [{"percent": 99}], "soakTime": "10s"})
+    canary.is_downloading = True
+    sites.push("2.0", strategy)
+    sites.wait_until(lambda: "downloading" in sites.ctl("rollout status global/sip").out)
+
+    sites.ctl("rollout undo global/sip --yes")
+    sites.wait(15)
+    canary.is_downloading = False
+    sites.wait_until(lambda: sites.get_state() == "COMPLETED", step_s=10)
+
+    assert canary.versions == []
+
+
+def test_the_status_names_the_superseded_revision_of_a_node_that_waits_for_its_wave(sites: Sites) -> None:
+    sites.add_node("lab")
+    other = sites.add_node("n1")
+    sites.start(LAB)
+    other.is_downloading = True
+    sites.push("2.0", LAB)
+    sites.wait_until(lambda: "downloading" in sites.ctl("rollout status global/sip").out)
+
+    sites.ctl("rollout undo global/sip --yes")
+    sites.wait(5)
+
+    status = sites.ctl("rollout status global/sip").out
+    assert re.search(r"n1 .* READY +waiting for its wave; the node is still assigned revision 2-", status)

@@ -357,6 +357,9 @@ class _DomainReport(NamedTuple):
                 node.reason = policy_status.blocker or self._explain_deferral(index, node_class, desired_states)
             case "ready":
                 node.reason = self._explain_wait(index, node_class)
+                if node_class.has_slot and node_class.pinned_revision not in ("", self.rollout.target):
+                    assignment_note = f"the node is still assigned revision {node_class.pinned_revision}"
+                    node.reason = "; ".join(filter(None, (node.reason, assignment_note)))
             case "blocked":
                 node.reason = policy_status.guarded
             case "unapplied":
