@@ -260,30 +260,54 @@ def test_a_resume_says_that_a_changed_release_keeps_the_rollout_paused(sites: Si
     assert "souverixctl rollout retry global/sip" in " ".join(resume.err.split())
 
 
-def test_an_undo_cancels_the_pending_update_of_a_borrowed_canary(sites: Sites) -> None:
-    """The node still reports version 1.0, so its report alone suggests that the undo changes no node."""
+@pytest.mark.parametrize("earlier_version", ["1.0", ""])
+def test_an_undo_withdraws_the_pending_update_of_a_borrowed_canary(sites: Sites, earlier_version: str) -> None:
+    """The node still reports version 1.0, so the undo changes no node and borrows no canary."""
     canary = sites.add_node(OUTSIDE_99_PERCENT)
-    sites.start(strategy := {"waves": [{"percent": 99}], "soakTime": "10s"})
+    sites.push(earlier_version, strategy := {"waves": [{"percent": 99}], "soakTime": "10s"}, port=5060)
+    sites.wait_until(lambda: sites.get_state() == "COMPLETED", step_s=10)
     canary.is_downloading = True
-    sites.push("2.0", strategy)
+    sites.push("2.0", strategy, port=5060)
     sites.wait_until(lambda: "downloading" in sites.ctl("rollout status global/sip").out)
 
     sites.ctl("rollout undo global/sip --yes")
-    sites.wait(15)
+    sites.wait(5)
     canary.is_downloading = False
     sites.wait_until(lambda: sites.get_state() == "COMPLETED", step_s=10)
 
-    assert canary.versions == []
+    assert "2.0" not in canary.versions
 
 
-def test_the_status_names_the_superseded_revision_of_a_node_that_waits_for_its_wave(sites: Sites) -> None:
-    sites.add_node("lab")
-    other = sites.add_node("n1")
+@pytest.mark.parametrize("revert", ["undo", "edit"])
+def test_a_revert_withdraws_a_pending_update_before_it_reaches_the_wave(sites: Sites, revert: str) -> None:
+    lab, other = sites.add_node("lab"), sites.add_node("n1", sites.fleet.add_controller("zone"))
     sites.start(LAB)
     other.is_downloading = True
     sites.push("2.0", LAB)
     sites.wait_until(lambda: "downloading" in sites.ctl("rollout status global/sip").out)
 
+    lab.has_calls = True
+    if revert == "undo":
+        sites.ctl("rollout undo global/sip --yes")
+    else:
+        sites.push("1.0", LAB)
+    sites.wait(5)
+    other.is_downloading = False
+    sites.wait(60)
+    assert (lab.version, other.versions, sites.get_state()) == ("2.0", [], "RUNNING")
+
+    lab.has_calls = False
+    sites.wait_until(lambda: sites.get_state() == "COMPLETED", step_s=10)
+    assert (lab.version, other.versions) == ("1.0", [])
+
+
+def test_the_status_names_the_superseded_revision_of_a_node_that_waits_for_its_wave(sites: Sites) -> None:
+    lab, other = sites.add_node("lab"), sites.add_node("n1")
+    sites.start(LAB)
+    sites.push("2.0", LAB)
+    sites.wait_until(lambda: other.restarts, step_s=1)
+
+    lab.has_calls = True
     sites.ctl("rollout undo global/sip --yes")
     sites.wait(5)
 

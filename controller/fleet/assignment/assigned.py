@@ -783,11 +783,7 @@ class AssignedNode:
         status = NodePolicyStatus(pinned=pinned_id, target=target, holds_target=self.holds_target(policy))
         status.partial_reason = self.explain_partial_change(policy)
         if not status.holds_target:
-            # The report does not show an update that the node has yet to install, so a revert would seem to be a no-op.
-            step = find_step(self.record, policy) or Step()
-            pending_names = [component.name for component in step.components if step.state == StepPhase.UPDATING.value]
-            components = self.find_components_to_update(policy, target, pending_names)
-            status.components.extend(component.name for component in components)
+            status.components.extend(component.name for component in self.find_components_to_update(policy, target))
             status.changes = bool(status.components or self._explain_held_update(policy, target))
             status.blocker = self.explain_blocked_update(policy, target)
         if pinned_revision is not None and pinned_revision.is_aborted:

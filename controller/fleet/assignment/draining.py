@@ -1,6 +1,7 @@
 """Withdraws postponed steps: those that a hook or a soak delays, or that a freeze or window has kept from their node.
 
-A step also counts as postponed if its redundancy group stops allowing it while the node is downloading or staging it.
+A step also counts as postponed if its redundancy group stops allowing it while the node is downloading or staging it,
+or if its revision is superseded before the node has started to apply it.
 
 Invariant: a step keeps its pin and its slot until the node has confirmed that it did not start.
 
@@ -57,6 +58,20 @@ def check_group(node: AssignedNode, step: Step, now_ms: int, find_nodes: FindLab
     return ChangeVerdict((), now_ms + GROUP_RECHECK_MS)
 
 
+def is_superseded(node: AssignedNode, step: Step) -> bool:
+    """Returns whether a step's revision was aborted, undone or replaced, so that its update should no longer start.
+
+    An ordinary edit does not supersede a stable revision or an undo, because either is safer than what the node runs.
+    """
+    history, revision = node.assignments.staged.get(step.source), node.assignments.revision(step.source, step.revision)
+    if history is None or revision is None or step.revision == id_or_empty(history.target):
+        return False
+    if step.is_urgent or _is_rollback(node, step):
+        return False
+    is_undone = history.target is not None and history.has_undo_between(revision, history.target)
+    return is_undone or revision.is_aborted or not (revision.is_stable or revision.is_undo)
+
+
 def _find_touched(node: AssignedNode, step: Step) -> Touched:
     if not step.command_id:
         return [component.name for component in step.components]
@@ -74,7 +89,7 @@ def _check_rollout(node: AssignedNode, step: Step, now_ms: int) -> ChangeVerdict
     if step.revision == id_or_empty(target):
         if target is not None and target.is_paused and not _is_rollback(node, step):
             return ChangeVerdict(("the rollout is paused",), None)
-    elif history is None or step.revision != id_or_empty(history.stable):
+    elif history is None or step.revision != id_or_empty(history.stable) or is_superseded(node, step):
         return ChangeVerdict(("the revision was aborted or replaced",), None)
     return check_constraints(node, step, now_ms)
 

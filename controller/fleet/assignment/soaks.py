@@ -155,15 +155,10 @@ def may_interrupt(state_view: StateView, history: PolicyHistory, pinned_id: str,
     pinned, following = (read_revision(state_view, history, name) if name else None for name in (pinned_id, next_id))
     if pinned is not None and pinned.is_aborted:
         return True
-    if following is not None:
-        is_undone = any(
-            revision.is_undo
-            and (pinned is None or history.is_older(pinned, revision))
-            and not history.is_older(following, revision)
-            for revision in history.revisions
-        )
-        if is_undone or not _list_removals(following) <= _list_removals(pinned):
-            return True
+    if following is not None and (
+        history.has_undo_between(pinned, following) or not _list_removals(following) <= _list_removals(pinned)
+    ):
+        return True
     return get_restrictions(state_view, history.domain, history.name, now_ms).has_exception or (
         bool(pinned_id) and _predates_void(state_view, history.domain, pinned, now_ms)
     )

@@ -5,10 +5,17 @@ from typing import Final, NamedTuple, cast
 
 from controller.fleet.assignment import evidence
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
-from controller.fleet.assignment.draining import check_constraints, check_group, check_may_start, undo_step
+from controller.fleet.assignment.draining import (
+    check_constraints,
+    check_group,
+    check_may_start,
+    is_superseded,
+    undo_step,
+)
 from controller.fleet.assignment.membership import reassign_if_retagged
-from controller.fleet.assignment.record import Assignment, Step, find_step_in_progress, is_withdrawable
+from controller.fleet.assignment.record import Assignment, Step, find_step, find_step_in_progress, is_withdrawable
 from controller.fleet.assignment.redundancy_groups import FindLabelledNodes
+from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.assignment.soaks import find_awaited_soak, find_soaks, is_taken_over, withhold_waiting_edits
 from controller.fleet.assignment.states import (
     AWAITING_RESULT,
@@ -310,6 +317,17 @@ class _StepTracker:
             self._deadlines_ms.append(verdict.until_ms)
         return bool(verdict.reasons)
 
+    def _is_unwanted(self, step: Step) -> bool:
+        """Returns whether the node has yet to start a superseded step, whose spec the target revision changes."""
+        node = self._node
+        if step.was_postponed or step.state not in AWAITING_RESULT:
+            return False
+        if not is_superseded(node, step) or self._has_started(step):
+            return False
+        target_spec = node.render_with(step.source, id_or_empty(node.assignments.staged[step.source].target))
+        expected_states = node.expected_components(target_spec, _get_component_names(step))
+        return comparable_specs(expected_states) != comparable_specs(step.components)
+
     def _observe_offline_drain(self, step: Step, link: connectivity_pb2.LinkState) -> StepObservation | None:
         """Times out a draining node that stays offline, because its update may have started and brought it down."""
         limits = get_limits(step, self._node.assignments)
@@ -320,14 +338,23 @@ class _StepTracker:
 
     def _withdraw_if_needed(self, step: Step, link: connectivity_pb2.LinkState, live_since_ms: int | None) -> bool:
         """Requests, abandons or completes the withdrawal of a postponed step. Returns whether the step is gone."""
-        if self._is_cancelled(step, link, live_since_ms):
-            undo_step(self._node, step, self._now_ms)
-            self._is_changed = True
-            return True
-        if self._is_withheld(step) or self._is_blocked_while_staging(step):
+        if not self._is_cancelled(step, link, live_since_ms):
+            self._update_withdrawal_request(step)
+            return False
+        source = step.source
+        undo_step(self._node, step, self._now_ms)
+        self._is_changed = True
+        # A restored step that is superseded too must not be delivered, not even until the next commit.
+        if (restored_step := find_step(self._node.record, source)) and self._is_unwanted(restored_step):
+            self._update_withdrawal_request(restored_step)
+        return True
+
+    def _update_withdrawal_request(self, step: Step) -> None:
+        """Requests the withdrawal of a step that may no longer start, or abandons it if the step has started."""
+        if self._is_withheld(step) or self._is_blocked_while_staging(step) or self._is_unwanted(step):
             step.was_postponed = self._is_changed = True
         if not is_withdrawable(step):
-            return False
+            return
         if self._has_started(step):
             step.was_postponed, step.withdrawal_reason = False, ""
             self._is_changed = True
@@ -339,7 +366,6 @@ class _StepTracker:
                 self._is_changed = True
             elif verdict.until_ms is not None:
                 self._deadlines_ms.append(max(verdict.until_ms, self._now_ms) + 1)
-        return False
 
     def _is_cancelled(self, step: Step, link: connectivity_pb2.LinkState, live_since_ms: int | None) -> bool:
         """Returns whether the node has confirmed that it dropped a postponed step without starting it."""

@@ -332,6 +332,15 @@ class PolicyHistory:
             return ids.index(revision.id) > ids.index(other.id)
         return (revision.generation, revision.id in ids) < (other.generation, other.id in ids)
 
+    def has_undo_between(self, older: Revision | None, newer: Revision) -> bool:
+        """Returns whether `newer`, or a revision between the two, is an undo. None precedes every revision."""
+        return any(
+            revision.is_undo
+            and (older is None or self.is_older(older, revision))
+            and not self.is_older(newer, revision)
+            for revision in self.revisions
+        )
+
     def is_ahead_of_target(self, revision: Revision) -> bool:
         """Returns whether a node keeps `revision`, which it received before its domain became part of a site."""
         if self.withheld is None or revision.is_aborted:
