@@ -292,6 +292,7 @@ def test_a_revert_withdraws_a_pending_update_before_it_reaches_the_wave(sites: S
     else:
         sites.push("1.0", LAB)
     sites.wait(5)
+    assert "withdrawing revision 2-" in sites.ctl("rollout status global/sip").out
     other.is_downloading = False
     sites.wait(60)
     assert (lab.version, other.versions, sites.get_state()) == ("2.0", [], "RUNNING")
@@ -313,3 +314,46 @@ def test_the_status_names_the_superseded_revision_of_a_node_that_waits_for_its_w
 
     status = sites.ctl("rollout status global/sip").out
     assert re.search(r"n1 .* READY +waiting for its wave; the node is still assigned revision 2-", status)
+
+
+def test_an_edit_does_not_withdraw_an_undo_that_a_hook_postpones(sites: Sites) -> None:
+    lab, other = sites.add_node("lab"), sites.add_node("n1")
+    sites.start(LAB)
+    sites.push("2.0", LAB)
+    sites.wait_until(lambda: sites.get_state() == "COMPLETED", step_s=10)
+    other.has_calls = True
+    sites.ctl("rollout undo global/sip --yes")
+    sites.wait_until(lambda: "calls in progress" in sites.ctl("rollout status global/sip").out)
+
+    lab.has_calls = True
+    sites.ctl("set policy global/sip --version sip=2.1 --yes")
+    sites.wait(60)
+    other.has_calls = False
+    sites.wait(60)
+
+    assert other.versions == ["2.0", "1.0"]
+
+
+def test_an_air_gapped_site_withdraws_a_pending_update_when_it_imports_an_undo(sites: Sites) -> None:
+    root, island = sites.fleet.root, sites.fleet.add_air_gapped_controller("island")
+    root.send_bundle(island)
+    sites.add_node("n1")
+    remote = sites.add_node("i1", island)
+    island.send_bundle(root)
+    for version in ("1.0", "2.0"):
+        remote.is_downloading = version == "2.0"
+        sites.push(version, ONE)
+        sites.wait(100)
+        root.send_bundle(island)
+        sites.wait(30)
+        island.send_bundle(root)
+    assert "downloading" in island.ctl("rollout status global/sip").out
+
+    sites.ctl("rollout undo global/sip --yes")
+    root.send_bundle(island)
+    sites.wait(5)
+    remote.is_downloading = False
+    sites.wait(60)
+
+    assert "is withheld until it is stable" in island.ctl("rollout status global/sip").out
+    assert remote.versions == []

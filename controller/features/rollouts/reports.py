@@ -357,9 +357,6 @@ class _DomainReport(NamedTuple):
                 node.reason = policy_status.blocker or self._explain_deferral(index, node_class, desired_states)
             case "ready":
                 node.reason = self._explain_wait(index, node_class)
-                if node_class.has_slot and node_class.pinned_revision not in ("", self.rollout.target):
-                    assignment_note = f"the node is still assigned revision {node_class.pinned_revision}"
-                    node.reason = "; ".join(filter(None, (node.reason, assignment_note)))
             case "blocked":
                 node.reason = policy_status.guarded
             case "unapplied":
@@ -373,11 +370,22 @@ class _DomainReport(NamedTuple):
                 step = find_step(assignment, domain_rollout.name) or Step()
                 node.reason = self._get_step_reason(node, step)
                 node.command = step.command_id and get_command_subject(step.command_id)
+        is_superseded = node_class.has_slot and node_class.pinned_revision not in ("", self.rollout.target)
+        if is_superseded and state in ("ready", "deferred") and not self.is_unreachable:
+            node.reason = "; ".join(filter(None, (node.reason, self._describe_earlier_step(node, node_class))))
         last_wave = len(self.rollout.strategy.waves)
         if policy_status.partial_reason and node_class.is_behind and 0 < last_wave == selection.waves[index]:
             move = f"in the last wave, because {policy_status.partial_reason}"
             node.reason = "; ".join(filter(None, (node.reason, move)))
         return node
+
+    def _describe_earlier_step(self, node: rollout_pb2.RolloutNode, node_class: NodeClass) -> str:
+        """Describes a waiting node that still holds a slot for a revision other than the target."""
+        assignment = read_assignment(self.state, node.domain, f"nodes/{node.node}")
+        step = find_step(assignment, self.rollout.domain_rollout.name) or Step()
+        if step.withdrawal_reason:
+            return f"withdrawing revision {step.revision}, which the node has yet to confirm"
+        return f"the node is still assigned revision {node_class.pinned_revision}"
 
     def _explain_wait(self, index: int, node_class: NodeClass) -> str:
         rollout, domain_rollout = self.rollout, self.rollout.domain_rollout

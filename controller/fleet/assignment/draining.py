@@ -33,6 +33,8 @@ from controller.fleet.state_view import set_time
 #: The polling interval for the redundancy group of a postponed step, whose members can be in any domain.
 GROUP_RECHECK_MS: Final = 2_000
 
+_REPLACED: Final = ChangeVerdict(("the revision was aborted or replaced",), None)
+
 
 def check_may_start(node: AssignedNode, step: Step, now_ms: int, find_nodes: FindLabelledNodes) -> ChangeVerdict:
     """Returns why a postponed step may no longer start, or else when to check again.
@@ -61,14 +63,15 @@ def check_group(node: AssignedNode, step: Step, now_ms: int, find_nodes: FindLab
 def is_superseded(node: AssignedNode, step: Step) -> bool:
     """Returns whether a step's revision was aborted, undone or replaced, so that its update should no longer start.
 
-    An ordinary edit does not supersede a stable revision or an undo, because either is safer than what the node runs.
+    An ordinary edit does not supersede a stable revision or an undo, so that it cannot hold up a fix. Nothing
+    supersedes the rollback of an aborted revision.
     """
     history, revision = node.assignments.staged.get(step.source), node.assignments.revision(step.source, step.revision)
-    if history is None or revision is None or step.revision == id_or_empty(history.target):
+    if history is None or revision is None or step.is_urgent or _is_rollback(node, step):
         return False
-    if step.is_urgent or _is_rollback(node, step):
-        return False
-    is_undone = history.target is not None and history.has_undo_between(revision, history.target)
+    if (target := history.target) is not None and target.id == revision.id:
+        return target.is_being_undone
+    is_undone = target is not None and history.has_undo_between(revision, target)
     return is_undone or revision.is_aborted or not (revision.is_stable or revision.is_undo)
 
 
@@ -86,11 +89,15 @@ def _check_rollout(node: AssignedNode, step: Step, now_ms: int) -> ChangeVerdict
         return _check_job(node, step, now_ms)
     history = node.assignments.histories.get(step.source)
     target = history.target if history else None
-    if step.revision == id_or_empty(target):
+    revision = node.assignments.revision(step.source, step.revision)
+    is_staged_undo = revision is not None and revision.is_undo and step.source in node.assignments.staged
+    if is_superseded(node, step):
+        return _REPLACED
+    if step.revision == id_or_empty(target) or is_staged_undo:
         if target is not None and target.is_paused and not _is_rollback(node, step):
             return ChangeVerdict(("the rollout is paused",), None)
-    elif history is None or step.revision != id_or_empty(history.stable) or is_superseded(node, step):
-        return ChangeVerdict(("the revision was aborted or replaced",), None)
+    elif history is None or step.revision != id_or_empty(history.stable):
+        return _REPLACED
     return check_constraints(node, step, now_ms)
 
 

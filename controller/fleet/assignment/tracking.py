@@ -317,15 +317,17 @@ class _StepTracker:
             self._deadlines_ms.append(verdict.until_ms)
         return bool(verdict.reasons)
 
-    def _is_unwanted(self, step: Step) -> bool:
-        """Returns whether the node has yet to start a superseded step, whose spec the target revision changes."""
+    def _is_superseded_before_start(self, step: Step) -> bool:
+        """Returns whether the node has yet to start a superseded step, and the newer revision has another spec."""
         node = self._node
         if step.was_postponed or step.state not in AWAITING_RESULT:
             return False
         if not is_superseded(node, step) or self._has_started(step):
             return False
-        target_spec = node.render_with(step.source, id_or_empty(node.assignments.staged[step.source].target))
-        expected_states = node.expected_components(target_spec, _get_component_names(step))
+        history = node.assignments.staged[step.source]
+        successor = history.withheld if step.revision == id_or_empty(history.target) else history.target
+        successor_spec = node.render_with(step.source, id_or_empty(successor))
+        expected_states = node.expected_components(successor_spec, _get_component_names(step))
         return comparable_specs(expected_states) != comparable_specs(step.components)
 
     def _observe_offline_drain(self, step: Step, link: connectivity_pb2.LinkState) -> StepObservation | None:
@@ -345,13 +347,13 @@ class _StepTracker:
         undo_step(self._node, step, self._now_ms)
         self._is_changed = True
         # A restored step that is superseded too must not be delivered, not even until the next commit.
-        if (restored_step := find_step(self._node.record, source)) and self._is_unwanted(restored_step):
+        if (restored_step := find_step(self._node.record, source)) and self._is_superseded_before_start(restored_step):
             self._update_withdrawal_request(restored_step)
         return True
 
     def _update_withdrawal_request(self, step: Step) -> None:
         """Requests the withdrawal of a step that may no longer start, or abandons it if the step has started."""
-        if self._is_withheld(step) or self._is_blocked_while_staging(step) or self._is_unwanted(step):
+        if self._is_withheld(step) or self._is_blocked_while_staging(step) or self._is_superseded_before_start(step):
             step.was_postponed = self._is_changed = True
         if not is_withdrawable(step):
             return

@@ -83,6 +83,8 @@ class Revision:
     site_passed_ms: int | None = None
     #: Whether `site` may start the revision before it is stable.
     is_cleared_for_site: bool = False
+    #: Whether this is the target of `site`, and a withheld revision deletes the policy or restores earlier content.
+    is_being_undone: bool = False
 
     @property
     def generation(self) -> int:
@@ -333,7 +335,7 @@ class PolicyHistory:
         return (revision.generation, revision.id in ids) < (other.generation, other.id in ids)
 
     def has_undo_between(self, older: Revision | None, newer: Revision) -> bool:
-        """Returns whether `newer`, or a revision between the two, is an undo. None precedes every revision."""
+        """Returns whether `newer`, or a revision between the two, is an undo. `older` is None for no lower bound."""
         return any(
             revision.is_undo
             and (older is None or self.is_older(older, revision))
@@ -491,7 +493,7 @@ def _pause_undone_target(history: PolicyHistory) -> PolicyHistory:
         reason=f"revision {target.id} is being undone", principal=f"controller:{history.owner}", domain=history.owner
     )
     decisions = target.decisions._replace(stops=(*target.decisions.stops, pause))
-    revisions[position] = replace(target, decisions=decisions)
+    revisions[position] = replace(target, decisions=decisions, is_being_undone=True)
     return replace(history, revisions=tuple(revisions))
 
 
