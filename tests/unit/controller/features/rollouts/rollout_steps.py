@@ -29,15 +29,17 @@ TAIL, COMPLETED = rollout_pb2.ROLLOUT_STATE_TAIL, rollout_pb2.ROLLOUT_STATE_COMP
 ABORTED = rollout_pb2.ROLLOUT_STATE_ABORTED
 
 
-def write_report(proposal: Proposal, node: str, version: str = "1.0", update: Any = None, health: Any = OK) -> None:
-    """Writes a node's report. `update` is the state of its last update, to version 2.0."""
+def write_report(
+    proposal: Proposal, node: str, version: str = "1.0", update: Any = None, health: Any = OK, attempt: str = ""
+) -> None:
+    """Writes a node's report. `update` is the state of its last update, to version 2.0 in the step `attempt`."""
     state = node_pb2.ActualState(
         components=running_app(version, health=health),
         runtime=node_pb2.RuntimeState(health=health),
         report_time=timestamp(proposal.wall_ms),
     )
     if update is not None:
-        state.components[0].updates.add(version="2.0", state=update, start_time=state.report_time)
+        state.components[0].updates.add(version="2.0", state=update, attempt=attempt, start_time=state.report_time)
     proposal.write(ROOT, f"nodes/{node}", ACTUAL_STATE, state, principal=f"node:{node}")
 
 

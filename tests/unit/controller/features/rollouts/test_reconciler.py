@@ -117,6 +117,11 @@ async def test_a_smaller_budget_applies_to_steps_that_replace_others(controller:
     await add_nodes(controller, "n1", "n2", "n3")
     await start_rollout(controller)
     await until(lambda: len(nodes_assigned_version(controller)) == 3)
+    for node in ("n1", "n2", "n3"):  # An update that has not started would be withdrawn instead.
+        attempt = list_steps(controller, node)[-1].id
+        await submit(
+            controller, partial(write_report, node=node, update=node_pb2.UPDATE_STATE_APPLYING, attempt=attempt)
+        )
     await edit_policy(controller, app("3.0"), max_unavailable=1)
     await controller.clock.advance(seconds=10)
     assert not nodes_assigned_version(controller, "3.0")

@@ -33,7 +33,7 @@ def test_a_superseded_update_keeps_its_slot_until_the_node_has_had_time_to_cance
     assert (site.delivered(), site.state()) == ({}, StepPhase.UPDATING)
 
     site.follow(REACTION_MS)
-    assert (site.node.effective.desired.components, site.state()) == (V1, None)
+    assert (dict(site.node.effective.desired.components), site.state()) == (V1, None)
 
 
 def test_an_offline_node_is_not_sent_an_undone_update_when_it_returns() -> None:
@@ -101,4 +101,4 @@ def test_a_withdrawal_does_not_deliver_the_superseded_update_that_it_restores() 
     assert (site.delivered(), site.state()) == ({}, StepPhase.UPDATING)
 
     site.follow(REACTION_MS)
-    assert (site.node.effective.desired.components, site.state()) == (V1, None)
+    assert (dict(site.node.effective.desired.components), site.state()) == (V1, None)
