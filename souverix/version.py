@@ -6,7 +6,7 @@ from importlib import metadata
 VERSION = metadata.version("souverix-control-plane")
 
 #: The highest `feature_level` in the schema that this build understands. 0.1.0 has level 1, and each release adds one.
-FEATURE_LEVEL = 1
+FEATURE_LEVEL = 2
 
 #: The number of releases by which controllers that exchange events may differ.
 MAX_SKEW_LEVELS = 3

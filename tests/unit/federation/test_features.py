@@ -13,7 +13,7 @@ from souverix.version import FEATURE_LEVEL, MAX_SKEW_LEVELS
 from tools.breaking import find_unmarked_additions
 
 #: The preferred sync protocol version of each feature level. Each release adds an entry.
-PROTOCOL_BY_LEVEL = {1: 7}
+PROTOCOL_BY_LEVEL = {1: 7, 2: 7}
 
 NEXT_SCHEMA = """
 name: "next.proto" package: "next" syntax: "proto3"
