@@ -12,7 +12,7 @@ import hashlib
 import struct
 from zlib import crc32
 
-from controller.eventlog.errors import LogCorrupt, LogRequestRejected
+from controller.eventlog.errors import LogCorrupt
 from controller.eventlog.port import HASH_BYTES, NONCE_BYTES, CommitAt, Head
 
 _HEAD = struct.Struct(f">BQ{HASH_BYTES}s{NONCE_BYTES}s")
@@ -62,18 +62,12 @@ def encode_head(head: Head) -> bytes:
 
 
 def decode_head(stored_bytes: bytes) -> Head:
-    """Parse a stored head. Raises LogRequestRejected for an older format, and LogCorrupt if it is malformed."""
-    if len(stored_bytes) == _HEAD.size and 0 < stored_bytes[0] < _HEAD_FORMAT:
-        raise LogRequestRejected(
-            f"the log uses format {stored_bytes[0]} from a pre-release build, but this build requires "
-            f"format {_HEAD_FORMAT}; the log was not modified. Run the build that wrote it, or set up "
-            "the controller again with a different log.prefix"
-        )
+    """Parse a stored head. Raises LogCorrupt if it is malformed or has another format."""
     size = _HEAD.size + CHECKSUM_BYTES
     if len(stored_bytes) != size or verify_checksum("head", stored_bytes)[0] != _HEAD_FORMAT:
         raise LogCorrupt(
             f"failed to parse the log head ({len(stored_bytes)} bytes, expected {size} bytes in "
-            f"format {_HEAD_FORMAT}); it may have been written by a newer release or by another "
+            f"format {_HEAD_FORMAT}); it may have been written by another release or by another "
             "application that uses the same prefix. Otherwise, restore it from a backup"
         )
     _, next_offset, chain_hash, nonce = _HEAD.unpack_from(stored_bytes)

@@ -43,8 +43,6 @@ class ItemStore:
 
     def __init__(self, data_dir: Path) -> None:
         self._path = data_dir / "vulnerability-items.sqlite"
-        #: The file of release 0.1.0, which the first save replaces.
-        self._legacy_path = data_dir / "unknown-exposures.json"
         #: Identifies the items and nodes in each domain's record. A record from before the restart has an empty digest.
         self._digests: dict[str, bytes] = {}
 
@@ -52,21 +50,17 @@ class ItemStore:
         """Returns the saved items, without the nodes that are not in `ids`. Raises `OSError` or `sqlite3.Error`."""
         records = await asyncio.to_thread(self._read_records)
         self._digests = dict.fromkeys(records, b"")
-        items = {}
+        items = []
         try:
             for record in records.values():
                 content = await asyncio.to_thread(json.loads, record)
                 rows = await _find_rows(ids, content["nodes"])
                 for entry in content["items"]:
                     bitmap = np.frombuffer(base64.b64decode(entry["members"]), np.uint8)
-                    item = _decode(entry, rows[np.flatnonzero(np.unpackbits(bitmap))])
-                    items[item.domain, item.subject] = item
-            for entry in await asyncio.to_thread(lambda: json.loads(self._legacy_path.read_bytes())):
-                item = _decode(entry, await _find_rows(ids, entry["nodes"]))
-                items[item.domain, item.subject] = item
-        except FileNotFoundError, ValueError, TypeError, KeyError, IndexError:
+                    items.append(_decode(entry, rows[np.flatnonzero(np.unpackbits(bitmap))]))
+        except ValueError, TypeError, KeyError, IndexError:
             pass
-        return list(items.values())
+        return items
 
     async def save(self, items: Iterable[AffectedNodes], ids: IdIndex) -> None:
         """Rewrites the domains whose items have changed. `items` is consumed in a worker thread.
@@ -104,7 +98,6 @@ class ItemStore:
         except sqlite3.DatabaseError as error:
             self._discard_if_corrupt(error)
             self._write_changes(by_domain, ids)
-        self._legacy_path.unlink(missing_ok=True)
 
     def _write_changes(self, by_domain: Mapping[str, Sequence[AffectedNodes]], ids: npt.NDArray[np.bytes_]) -> None:
         digests = {domain: _digest(domain_items) for domain, domain_items in by_domain.items()}

@@ -7,12 +7,13 @@ from hypothesis import strategies as st
 from controller.eventlog.encoding import (
     CHECKSUM_BYTES,
     ChainVerifier,
+    add_checksum,
     decode_head,
     encode_commit,
     encode_head,
     extract_previous_hash,
 )
-from controller.eventlog.errors import LogCorrupt, LogRequestRejected
+from controller.eventlog.errors import LogCorrupt
 from controller.eventlog.port import EMPTY_HASH, HASH_BYTES, NONCE_BYTES, Head
 
 NONCE = bytes(range(NONCE_BYTES))
@@ -34,9 +35,11 @@ def test_unreadable_head_is_rejected(stored: bytes) -> None:
         decode_head(stored)
 
 
-def test_head_of_a_prerelease_log_is_rejected() -> None:
-    with pytest.raises(LogRequestRejected, match=r"pre-release build.*a different log\.prefix"):
-        decode_head(b"\x01" + encode_head(Head(0, EMPTY_HASH, NONCE))[1:-CHECKSUM_BYTES])
+@pytest.mark.parametrize("format_version", [3, 5])
+def test_head_with_another_format_is_rejected(format_version: int) -> None:
+    content = bytes([format_version]) + encode_head(Head(0, EMPTY_HASH, NONCE))[1:-CHECKSUM_BYTES]
+    with pytest.raises(LogCorrupt, match=r"in format 4.*another release"):
+        decode_head(add_checksum("head", content))
 
 
 @given(st.lists(st.binary(max_size=50), max_size=8), st.integers(0, 8))

@@ -392,29 +392,23 @@ async def test_item_with_unknown_exposure_returns_with_its_lost_feed(root: Contr
     await wait_for_items(root, 2, "cannot determine")
 
 
-async def test_items_saved_by_release_0_1_0_are_imported_and_a_corrupt_store_is_replaced(root: Controller) -> None:
+async def test_a_corrupt_item_store_is_replaced(root: Controller) -> None:
     await declare_releases(root, "1")
     await declare_releases(root, "2", sbom=None)
-    await report_running_version(root, "n1", "2")
-    await report_running_version(root, "n2", "1")
+    await report_running_version(root, "n1", "1")
     await import_advisories(root, lib_advisory(1001, "introduced=0 fixed=2"))
     await wait_for_items(root, 1)
-    async with missed_by_items(root):
-        await report_running_version(root, "n2", "2")
-    data_dir = root.config.controller.data_dir
-    (data_dir / "vulnerability-items.sqlite").write_bytes(b"corrupt" * 1000)
-    (data_dir / "unknown-exposures.json").write_text(
-        '[{"domain": "global", "vulnerability": "CVE-2026-1001", "component": "web", "severity": "HIGH", "score": 0,'
-        ' "nodes": ["gone", "n1"], "versions": ["1"],'
-        ' "packages": [[[["pypi", "", "lib"], "1", "", "", "", false, "", ""], "2"]]}]'
-    )
+    await root.stop()
+    (root.config.controller.data_dir / "vulnerability-items.sqlite").write_bytes(b"corrupt" * 1000)
 
-    for _ in range(2):
-        await root.start()
-        await wait_for_items(root, 1, "on 1 node; cannot determine")
-        await root.clock.advance(seconds=1)
-        assert not (data_dir / "unknown-exposures.json").exists()
-        await root.stop()
+    await root.start()
+    await wait_for_items(root, 1)
+    async with missed_by_items(root):
+        await report_running_version(root, "n1", "2")
+    await root.start()
+
+    # Only the new store shows that the node was affected.
+    await wait_for_items(root, 1, "on 1 node; cannot determine")
 
 
 async def test_switch_to_a_distribution_without_a_feed_does_not_resolve_an_item(root: Controller) -> None:
