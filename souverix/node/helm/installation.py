@@ -125,6 +125,8 @@ def _roll_back(release: Release, revision: int, *, runs_hooks: bool = True) -> S
     live = read_owned_objects(release, Rendering(wanted, hooks))
     _keep_dropped_data(release, live)
     _prepare_objects(release.cluster, wanted, live)
+    # Without `--force-conflicts`, the rollback fails on a field that was changed by hand. A failed rollback is a
+    # revision too, so a retry that named no revision would return to the bad one.
     release.cluster.run(
         "helm",
         "rollback",

@@ -53,6 +53,7 @@ def some_versions(ecosystem: str, rng: random.Random) -> list[str]:
 
 
 def test_debian_agrees_with_dpkg() -> None:
+    """osv-scanner 2.2 is no oracle for Debian, because it applies the advisories of every release to an SBOM."""
     dpkg, rng = find_program("dpkg"), random.Random(1)
 
     @functools.cache

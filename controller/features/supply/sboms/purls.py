@@ -105,6 +105,7 @@ def read_purl(text: str) -> Purl | None:
         return None
     kind, namespace, name = package_url.type, package_url.namespace or "", package_url.name
     qualifiers: dict[str, str] = package_url.qualifiers
+    # The library keeps the case of deb and rpm URLs, although the specification lowercases them.
     if kind in _CASELESS_NAMESPACES:
         namespace = namespace.lower()
     if kind in _CASELESS_NAMES:

@@ -2,6 +2,9 @@
 
 Schemes are named after package URL types. A scheme converts a valid version to a sort key that supports `<`. Versions
 of package types without a scheme are never compared.
+
+Only the orderings of `univers` are used, and not its ranges. In version 32, those compare apk versions as text for
+`>=` and `<=`, and let SemVer build metadata decide whether a version is in a range.
 """
 
 import functools
