@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 
 from tools.benchmarks import __main__ as benchmarks
 from tools.benchmarks.report import print_progress, rounded, to_json_line
+from tools.lab.builds import check_out
 from tools.lab.processes import TOOLS
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -63,8 +64,7 @@ def main(arguments: Sequence[str]) -> int:
     with tempfile.TemporaryDirectory(prefix="souverix-against-") as path:
         earlier = Path(path) / "build"
         print_progress(f"{options.commit}: is built")
-        subprocess.run(["git", "clone", "-q", ROOT, earlier], check=True)
-        subprocess.run(["git", "checkout", "-q", options.commit], cwd=earlier, check=True)
+        check_out(options.commit, earlier)
         TOOLS.mkdir(exist_ok=True)
         (earlier / TOOLS.name).symlink_to(TOOLS)
         if options.same_code:

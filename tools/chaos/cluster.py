@@ -13,6 +13,7 @@ import tomlkit
 from souverix.client import Client
 from souverix.trust.identity import Kind
 from tools.chaos.schedule import DOMAINS, ETCD_MEMBERS, NODES, REGION, ROOT, SITE, ZONE
+from tools.lab.builds import CURRENT_BUILD, Build
 from tools.lab.clients import STEADY_LEASE_TTL_S
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
@@ -62,12 +63,17 @@ def replicas_of(domain: str) -> dict[str, int]:
 
 
 class Cluster:
-    """Operates the processes in `directory`. With `planted`, they run with the bugs of `tools.chaos.planted`."""
+    """Operates the processes in `directory`, which `build` installs and runs.
 
-    def __init__(self, directory: Path, *, planted: bool) -> None:
+    With `planted`, they run with the bugs of `tools.chaos.planted`.
+    """
+
+    def __init__(self, directory: Path, *, planted: bool, build: Build = CURRENT_BUILD) -> None:
         self.federation = LocalFederation(
-            directory, (*PLANS, SITE_PLAN), lease_ttl_s=STEADY_LEASE_TTL_S, heartbeat_interval_s=5
+            directory, (*PLANS, SITE_PLAN), lease_ttl_s=STEADY_LEASE_TTL_S, heartbeat_interval_s=5, default_build=build
         )
+        #: Additional settings for each node's agent.
+        self.agent_settings: dict[str, dict[str, Any]] = {node: {} for node in NODES.values()}
         #: The proxies of each link, by the name of the side that dials.
         self.links: dict[str, list[LinkProxy]] = {}
         self._controller_module = "tools.chaos.planted.controller" if planted else "controller.main"
@@ -129,6 +135,7 @@ class Cluster:
         settings = {
             "enrollment": [federation.enrollment_address(domain, n) for n in replicas_of(domain).values()],
             "scripts": {"directories": [str(self._script.parent)]},
+            **self.agent_settings[node],
         }
         config = federation.directory / f"{node}.toml"
         config.write_text(tomlkit.dumps(settings))
@@ -147,10 +154,11 @@ class Cluster:
             return client.call(request)
 
     def ctl(self, domain: str, *arguments: str, timeout_s: int = 60) -> None:
-        """Runs `souverixctl` as an administrator. Raises `AssertionError` if it fails."""
+        """Runs the `souverixctl` of the domain's first replica as an administrator. Raises `AssertionError` if it fails."""
         context = self.federation.context(domain)
         options = (f"--server={context.server}", f"--tls={context.tls}", f"--timeout={timeout_s}s")
-        self.federation.run("operator", "souverix.cli.main", *options, *arguments)
+        build = self.federation.build_of(f"{domain}/r1")
+        self.federation.run("operator", "souverix.cli.main", *options, *arguments, build=build)
 
     def certificate_directories(self) -> dict[str, Path]:
         """Returns where each replica and node keeps its certificate."""

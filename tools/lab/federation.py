@@ -5,17 +5,21 @@ Used by the demo, the end-to-end tests and the benchmarks. Files and addresses a
 By default, the federation is installed as the documentation describes: `init` creates the root, and all other
 controllers, replicas and nodes join with tokens. Joining needs a running controller, so each member is installed when
 it is first started.
+
+Members can run different `builds`. A member's own build runs its `init`, `join` or `enroll`.
 """
 
 import contextlib
+import os
+import re
 import signal
-import sys
+import subprocess
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Self
+from typing import NamedTuple, Self
 
 import grpc
 
@@ -35,12 +39,13 @@ from souverix.v1 import (
     node_pb2,
     node_pb2_grpc,
 )
+from tools.lab.builds import CURRENT_BUILD, Build
 from tools.lab.certificates import TRUST_DOMAIN, LocalCertificates
 from tools.lab.channels import open_blocking_channel
 from tools.lab.clients import Clients
 from tools.lab.layout import OPERATOR, DomainPlan, LocalLayout, Setup
 from tools.lab.processes import RunningProcess, allocator_environment, find_program, start_process
-from tools.lab.waiting import DEADLINE_S
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 #: The startup timeout. A start takes about a second, and five times that on a loaded machine.
 START_TIMEOUT_S = 60.0
@@ -51,6 +56,17 @@ _POLLING = (
     ("grpc.max_reconnect_backoff_ms", 100),
     ("grpc.use_local_subchannel_pool", 1),
 )
+
+
+_STARTED = re.compile(r'(?:agent|relay)_started .*version="?([^"\s]+)')
+
+
+class _Program(NamedTuple):
+    """What a process runs, in any build."""
+
+    module: str
+    arguments: Sequence[str]
+    environment: Mapping[str, str] = {}
 
 
 def _log_options(plan: DomainPlan) -> list[str]:
@@ -70,11 +86,14 @@ class LocalFederation(LocalLayout):
         "--auto-compaction-mode=revision",
         "--auto-compaction-retention=10000",
     )
-    #: Additional environment variables for the next start of a process, by process name.
-    environments: dict[str, Mapping[str, str]] = field(default_factory=dict)
+    #: The build that installs and starts a process, by process name: `DOMAIN/rN`, `agent/NODE` or `agent/RELAY`.
+    builds: dict[str, Build] = field(default_factory=dict)
+    #: The build of all other processes.
+    default_build: Build = CURRENT_BUILD
 
     processes: dict[str, RunningProcess] = field(default_factory=dict)
     _installed: set[tuple[str, int]] = field(default_factory=set)
+    _programs: dict[str, _Program] = field(default_factory=dict)
 
     def __enter__(self) -> Self:
         self.lay_out()
@@ -130,6 +149,7 @@ class LocalFederation(LocalLayout):
             *self.host_options(plan.domain),
             *_log_options(plan),
             *plan.install_options,
+            build=self.build_of(f"{plan.domain}/r1"),
         )
         file = offline / "passphrase"  # Keys in an HSM have none.
         passphrase = file.read_bytes().strip() if file.exists() else None
@@ -138,7 +158,7 @@ class LocalFederation(LocalLayout):
         self._adopt_ca(plan.domain)
 
     def _join_child(self, plan: DomainPlan) -> None:
-        domain, name = plan.domain, f"{plan.domain}/join"
+        domain, name, build = plan.domain, f"{plan.domain}/join", self.build_of(f"{plan.domain}/r1")
         spec = enrollment_pb2.JoinTokenSpec(
             kind=enrollment_pb2.ENROLLMENT_KIND_CONTROLLER, name=domain, level=plan.declaration().level
         )
@@ -146,10 +166,11 @@ class LocalFederation(LocalLayout):
         join += [*self.host_options(domain), *_log_options(plan), *plan.install_options]
         if plan.air_gapped:
             request, answer = (self.directory / f"{domain}.{file}" for file in ("request", "answer"))
-            self.run(name, *join, f"--request-out={request}")
-            self.run(name, "souverix.cli.main", "pki", "admit", str(request), f"--out={answer}")
+            self.run(name, *join, f"--request-out={request}", build=build)
+            admit = ("souverix.cli.main", "pki", "admit", str(request), f"--out={answer}")
+            self.run(name, *admit, build=self.build_of(f"{plan.parent}/r1"))
             join.append(f"--answer={answer}")
-        self.run(name, *join)
+        self.run(name, *join, build=build)
         self._adopt_ca(domain)
         self._declare(plan)
 
@@ -182,7 +203,8 @@ class LocalFederation(LocalLayout):
         options = self.host_options(domain, replica)
         if self.plan(domain).log == "embedded":
             options.append(f"--member-port={self._port(f'{domain}/r{replica}/member')}")
-        self.run(f"{domain}/join", "controller.main", "join", token, *options)
+        build = self.build_of(f"{domain}/r{replica}")
+        self.run(f"{domain}/join", "controller.main", "join", token, *options, build=build)
 
     def enroll(self, domain: str, kind: Kind, name: str) -> Path:
         """Returns the certificate directory of a node or relay. With `Setup.JOIN`, a new one enrolls with a token."""
@@ -195,6 +217,7 @@ class LocalFederation(LocalLayout):
             *("souverix.node.main", "enroll", f"--node={name}", f"--tls={tls}"),
             f"--token={self._create_token(domain, spec)}",
             f"--controller={self.enrollment_address(domain, self.wait_for_leader(domain))}",
+            build=self.build_of(f"agent/{name}"),
         )
         return tls
 
@@ -212,12 +235,13 @@ class LocalFederation(LocalLayout):
         self.wait_for_authority(domain)
         return self.client(domain)
 
-    def run(self, name: str, module: str, *arguments: str) -> str:
+    def run(self, name: str, module: str, *arguments: str, build: Build | None = None) -> str:
         """Runs one of our programs to completion, and returns the log of all runs with this `name`.
 
         Raises `AssertionError` with that log if the program fails.
         """
-        running = start_process(self.directory, name, [sys.executable, "-P", "-m", module, *arguments])
+        build = build or self.default_build
+        running = start_process(self.directory, name, build.command(module, *arguments), build.environment)
         try:
             code = running.process.wait(2 * START_TIMEOUT_S)
         finally:
@@ -271,8 +295,8 @@ class LocalFederation(LocalLayout):
         """Starts one replica, and installs it first if necessary. `module` runs instead of the controller."""
         self.install(domain, replica)
         config = self.config_path(domain, replica)
-        command = [sys.executable, "-P", "-m", module, "run", "--config", str(config)]
-        return self._start(f"{domain}/r{replica}", command, allocator_environment())
+        program = _Program(module, ["run", "--config", str(config)], allocator_environment())
+        return self._start_in_build(f"{domain}/r{replica}", program)
 
     def start_agent(
         self,
@@ -290,11 +314,7 @@ class LocalFederation(LocalLayout):
         `tls` is the directory of a certificate that replaces the node's own. `module` runs instead of the agent.
         """
         name = name or node
-        command = [
-            sys.executable,
-            "-P",
-            "-m",
-            module,
+        arguments = [
             "run",
             "--node",
             node,
@@ -305,7 +325,7 @@ class LocalFederation(LocalLayout):
             *(["--tls", str(tls)] if tls else self._tls_option(domain, Kind.NODE, node)),
             *options,
         ]
-        return self._start(f"agent/{name}", command)
+        return self._start_in_build(f"agent/{name}", _Program(module, arguments))
 
     def start_relay(
         self,
@@ -320,11 +340,7 @@ class LocalFederation(LocalLayout):
 
         `server` is dialled instead of the domain's replicas. `tls` and `state_dir` replace the relay's own directories.
         """
-        command = [
-            sys.executable,
-            "-P",
-            "-m",
-            "souverix.node.main",
+        arguments = [
             "relay",
             "--node",
             relay,
@@ -337,7 +353,7 @@ class LocalFederation(LocalLayout):
             *(["--tls", str(tls)] if tls else self._tls_option(domain, Kind.RELAY, relay)),
             *options,
         ]
-        return self._start(f"agent/{relay}", command)
+        return self._start_in_build(f"agent/{relay}", _Program("souverix.node.main", arguments))
 
     def relay_address(self, relay: str) -> str:
         """The address of a relay for its agents."""
@@ -358,11 +374,7 @@ class LocalFederation(LocalLayout):
 
         With `in_memory`, the nodes store no state. Otherwise their disk writes are serialized.
         """
-        command = [
-            sys.executable,
-            "-P",
-            "-m",
-            "souverix.fleetsim.main",
+        arguments = [
             "--count",
             str(count),
             "--prefix",
@@ -375,9 +387,9 @@ class LocalFederation(LocalLayout):
             *options,
         ]
         if self.secured:
-            command += ["--tls", str(self.certificates.leaf(domain, Kind.RELAY, "simulator"))]
-            command += ["--ca-dir", str(self.certificates.authority(domain))]
-        return self._start(f"agents/{domain}", command)
+            arguments += ["--tls", str(self.certificates.leaf(domain, Kind.RELAY, "simulator"))]
+            arguments += ["--ca-dir", str(self.certificates.authority(domain))]
+        return self._start_in_build(f"agents/{domain}", _Program("souverix.fleetsim.main", arguments))
 
     def start_program(self, name: str, command: Sequence[str]) -> RunningProcess:
         """Starts another program, which `stop` stops too."""
@@ -386,8 +398,12 @@ class LocalFederation(LocalLayout):
     def _tls_option(self, domain: str, kind: Kind, name: str) -> list[str]:
         return ["--tls", str(self.enroll(domain, kind, name))] if self.secured else []
 
+    def _start_in_build(self, name: str, program: _Program) -> RunningProcess:
+        self._programs[name], build = program, self.build_of(name)
+        command = build.command(program.module, *program.arguments)
+        return self._start(name, command, {**program.environment, **build.environment})
+
     def _start(self, name: str, command: Sequence[str], environment: Mapping[str, str] | None = None) -> RunningProcess:
-        environment = {**(environment or {}), **self.environments.get(name, {})}
         running = self.processes[name] = start_process(self.directory, name, command, environment)
         return running
 
@@ -405,7 +421,53 @@ class LocalFederation(LocalLayout):
             process.stop()
         self.processes.clear()
 
+    # Builds.
+
+    def build_of(self, name: str) -> Build:
+        """Returns the build that a process is started with."""
+        return self.builds.get(name, self.default_build)
+
+    def restart(self, name: str, build: Build) -> RunningProcess:
+        """Stops a replica, agent or relay, and starts it with a build and the same arguments. Does not wait for it."""
+        self.processes[name].stop()
+        self.builds[name] = build
+        return self._start_in_build(name, self._programs[name])
+
+    def reported_version(self, name: str) -> str:
+        """Returns the version that a replica reports, or that an agent or relay has logged last. Empty if none."""
+        domain, _, replica = name.partition("/r")
+        if name.startswith("agent/"):
+            versions = _STARTED.findall(self.processes[name].log_path.read_text())
+            return versions[-1] if versions else ""
+        status = self.status(domain, int(replica))
+        return status.version if status else ""
+
+    def wait_for_version(self, name: str) -> None:
+        """Waits until a replica, agent or relay reports the version of its build. Raises `AssertionError`."""
+        version = self.build_of(name).version
+        wait_until(lambda: self.reported_version(name) == version, f"{name} reports {version}", START_TIMEOUT_S)
+
     # Requests.
+
+    def run_ctl(self, domain: str, *arguments: str, build: Build | None = None) -> subprocess.CompletedProcess[str]:
+        """Runs a build's `souverixctl` as the operator, against a domain's controller. Does not check its exit code."""
+        build, context = build or self.default_build, self.context(domain)
+        settings = {
+            "SOUVERIX_SERVER": context.server,
+            "SOUVERIX_SERVER_NAME": context.server_name,
+            "SOUVERIX_PRINCIPAL": context.principal,
+            "SOUVERIX_TLS": context.tls,
+            "SOUVERIX_TIMEOUT": f"{DEADLINE_S:.0f}s",
+            "COLUMNS": "1000",
+        }
+        return subprocess.run(
+            build.command("souverix.cli.main", *arguments),
+            env={**os.environ, **settings, **build.environment},
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
 
     def context(self, domain: str, user: str = OPERATOR, of: str = "") -> Context:
         """Returns the client settings of a user for a domain's controller.

@@ -1,4 +1,4 @@
-"""The two builds of the upgrade test: this source tree, and a next release that is derived from a copy of it.
+"""A next release, derived from a copy of this source tree, for testing features that this build does not know.
 
 The next release adds one feature of each kind:
 
@@ -10,14 +10,13 @@ The next release adds one feature of each kind:
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
 from souverix.version import FEATURE_LEVEL, VERSION
 from tools.chaos.schedule import SITE
-
-REPOSITORY = Path(__file__).resolve().parents[3]
+from tools.lab.builds import REPOSITORY, Build
 
 NEXT_LEVEL = FEATURE_LEVEL + 1
 NEXT_VERSION = f"{VERSION}+next"
@@ -27,17 +26,6 @@ NEXT_VERSION = f"{VERSION}+next"
 OWNER_FIELD = 3
 NOTE_FIELD = 900
 INSPECTOR_ROLE = 90
-
-
-class Build(NamedTuple):
-    """A release, and the environment variables that make a process run it."""
-
-    version: str
-    feature_level: int
-    environment: Mapping[str, str]
-
-
-CURRENT_BUILD = Build(VERSION, FEATURE_LEVEL, {})
 
 
 class Edit(NamedTuple):
@@ -138,4 +126,4 @@ def derive_next_build(directory: Path, bugs: Iterable[Edit] = ()) -> Build:
     metadata = directory / f"souverix_control_plane-{NEXT_VERSION}.dist-info" / "METADATA"
     metadata.parent.mkdir()
     metadata.write_text(f"Metadata-Version: 2.1\nName: souverix-control-plane\nVersion: {NEXT_VERSION}\n")
-    return Build(NEXT_VERSION, NEXT_LEVEL, {"PYTHONPATH": str(directory)})
+    return Build(NEXT_VERSION, NEXT_LEVEL, python_path=str(directory))

@@ -13,10 +13,11 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 
 from souverix.client import ApiError
 from souverix.v1 import access_pb2, attention_pb2, policy_pb2
-from tests.release.upgrade.builds import CURRENT_BUILD, INSPECTOR_ROLE, NOTE_FIELD, OWNER_FIELD, Build
+from tests.release.upgrade.builds import INSPECTOR_ROLE, NOTE_FIELD, OWNER_FIELD
 from tests.release.upgrade.mixed_cluster import MixedCluster
 from tools.chaos.cluster import ALL_REPLICAS
 from tools.chaos.schedule import ROOT, SITE, ZONE
+from tools.lab.builds import CURRENT_BUILD, Build
 
 OWNER, NOTE = b"team-a", b"reviewed"
 #: The resources that use the field, the event type and the role.
@@ -110,7 +111,7 @@ def edit_with_both_clis(cluster: MixedCluster, next_build: Build) -> None:
     new_file.write_text(f"{old_file.read_text()}    owner: team-b\n")
 
     def expect(build: Build, command: str, output: str, *, fails: bool = False) -> None:
-        result = cluster.run_ctl(build, *command.split())
+        result = cluster.cluster.federation.run_ctl(ROOT, *command.split(), build=build)
         assert output in result.stdout + result.stderr, result
         assert bool(result.returncode) == fails, result
 

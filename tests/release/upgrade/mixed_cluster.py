@@ -1,15 +1,11 @@
 """The chaos test's cluster and workload, with processes that switch between builds."""
 
 import itertools
-import re
-import subprocess
-import sys
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from os import environ
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -17,12 +13,10 @@ from uuid import uuid4
 from controller.sync.driver import wall_ms
 from souverix.client import ApiError, Client
 from souverix.v1.audit_pb2 import ListAuditEntriesRequest
-from souverix.v1.controller_pb2 import Controller, GetStatusRequest, ListControllersRequest
+from souverix.v1.controller_pb2 import Controller, ListControllersRequest
 from souverix.v1.node_pb2 import GetNodeRequest
 from souverix.v1.policy_pb2 import CreatePolicyRequest
-from tests.release.upgrade.builds import CURRENT_BUILD, Build
 from tests.support.fakes.receivers import SyslogReceiver
-from tests.support.processes import forked_programs
 from tools.chaos import checker, workload
 from tools.chaos.air_gap import AirGap
 from tools.chaos.cluster import ALL_REPLICAS, REPLICAS, Cluster, replicas_of
@@ -30,6 +24,7 @@ from tools.chaos.history import Completed, History, LoadStopped, Outcome, select
 from tools.chaos.observation import watch_disks
 from tools.chaos.schedule import DOMAINS, NODES, REGION, ROOT, SITE, ZONE
 from tools.chaos.supervisor import Supervisor
+from tools.lab.builds import CURRENT_BUILD, Build
 
 ALL_DOMAINS = (*DOMAINS, SITE)
 
@@ -37,27 +32,41 @@ ALL_DOMAINS = (*DOMAINS, SITE)
 COMMAND_PERIOD_S = 600
 CERTIFICATE_LIFE_S = 24 * 3600
 
+#: The chaos test's properties that do not depend on its faults.
+PROPERTIES = (
+    checker.phantom_writes,
+    checker.miscounted_commands,
+    checker.mishandled_conflicts,
+    checker.incomplete_bundles,
+    checker.divergences,
+    checker.unverified_peers,
+    checker.open_alerts,
+)
+
 
 class MixedCluster:
-    """Runs in `directory`. Every process starts with the current build.
+    """Runs in `directory`. `build` installs the federation, and every process starts with it.
 
     Methods named `assert_*` check once. The others wait, and raise `TimeoutError` if the cluster is stuck.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, build: Build = CURRENT_BUILD) -> None:
         self.directory = directory
-        self.cluster = Cluster(directory, planted=False)
+        self.cluster = Cluster(directory, planted=False, build=build)
         self.history = History(directory / "history.jsonl")
         #: Separate, because the site's writes never reach the zone.
         self.site_history = History(directory / "site-history.jsonl")
         self.supervisor = Supervisor(self.cluster, self.history)
-        #: The build of each replica, by process name.
-        self.builds = dict.fromkeys(ALL_REPLICAS, CURRENT_BUILD)
         #: Every state mismatch that a replica has ever reported, as (replica, peer's domain).
         self.mismatches: set[tuple[str, str]] = set()
         self._air_gap = AirGap(self.cluster, self.history, self.supervisor.retry)
         self._audit_receivers = {domain: SyslogReceiver() for domain in ALL_DOMAINS}
         self._config_numbers = itertools.count(1)
+
+    @property
+    def builds(self) -> dict[str, Build]:
+        """The build of each replica, by process name."""
+        return {replica: self.cluster.federation.build_of(replica) for replica in ALL_REPLICAS}
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -101,16 +110,6 @@ class MixedCluster:
         with self.client(domain, allow_version_skew=allow_version_skew) as client:
             client.call(request)
 
-    def run_ctl(self, build: Build, *arguments: str) -> subprocess.CompletedProcess[str]:
-        """Runs a build's `souverixctl` against the root."""
-        context = self.cluster.federation.context(ROOT)
-        options = (f"--server={context.server}", f"--tls={context.tls}", "--timeout=60s")
-        command = [sys.executable, "-P", "-m", "souverix.cli.main", *options, *arguments]
-        environment = {**environ, **build.environment, "COLUMNS": "1000"}
-        if build == CURRENT_BUILD:
-            return forked_programs.run(command, environment)
-        return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-
     # Operations.
 
     def restart_with(self, build: Build, *processes: str) -> None:
@@ -118,22 +117,15 @@ class MixedCluster:
         federation = self.cluster.federation
         for name in processes:
             self.supervisor.report(f"restart {name} with {build.version}")
-            federation.processes.pop(name).stop()
-            federation.environments[name] = build.environment
-            self.cluster.start(name)
-            if name in ALL_REPLICAS:
-                self.builds[name] = build
-            self.supervisor.retry(partial(self._assert_version, name, build.version))
+            federation.restart(name, build)
+            self.supervisor.retry(partial(self.assert_version, name))
             self._await_writes()
 
-    def _assert_version(self, process: str, expected: str) -> None:
-        if process in ALL_REPLICAS:
-            with self.replica_client(process) as client:
-                version = client.call(GetStatusRequest()).version
-        else:
-            log = self.cluster.federation.processes[process].log_path.read_text()
-            version = re.findall(r"agent_started .*version=(\S+)", log)[-1].strip('"')
-        assert version == expected, f"{process} runs {version}"
+    def assert_version(self, process: str) -> None:
+        """Asserts that a replica or agent reports the version of the build that it was started with."""
+        federation = self.cluster.federation
+        version = federation.reported_version(process)
+        assert version == federation.build_of(process).version, f"{process} reports the version {version!r}"
 
     def _await_writes(self) -> None:
         site_count = len(list_acknowledged(self.site_history))
@@ -222,6 +214,25 @@ class MixedCluster:
             expected = min((build.feature_level, build.version) for build in builds)
             listed = controllers[domain].build
             assert (listed.feature_level, listed.version) == expected, f"{domain} is listed with {listed}"
+
+    def await_final_state(self) -> None:
+        """Waits for convergence after the load has stopped, and asserts that nothing was lost on the way."""
+        self.exchange_bundles()
+        self.supervisor.settle()
+        self.assert_no_write_lost()
+        for domain in ALL_DOMAINS:
+            self.supervisor.retry(partial(self.assert_audit_forwarded, domain))
+        self.assert_no_mismatch_reported()
+        self.assert_no_exception_logged()
+
+    def assert_history_valid(self) -> None:
+        """Asserts that the history has all `PROPERTIES`, and enough commands. The cluster must have stopped."""
+        assert [violation for check in PROPERTIES for violation in check(self.history.events())] == []
+        executions = self.cluster.executions()
+        for node in NODES.values():
+            assert sum(key.startswith(node) for key in executions) >= checker.MIN_COMMANDS
+        write_count = len(list_acknowledged(self.history) + list_acknowledged(self.site_history))
+        self.supervisor.report(f"checked {write_count} acknowledged writes and {len(executions)} command executions")
 
     def assert_no_write_lost(self) -> None:
         """Asserts that every acknowledged write is at all its recipients. The load must have stopped."""

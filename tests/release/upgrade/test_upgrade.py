@@ -7,20 +7,10 @@ from pathlib import Path
 import pytest
 
 from tests.release.upgrade import features
-from tests.release.upgrade.builds import CURRENT_BUILD, Build, derive_next_build
-from tests.release.upgrade.mixed_cluster import ALL_DOMAINS, MixedCluster, list_acknowledged
-from tools.chaos import checker
-from tools.chaos.schedule import AGENTS, NODES, REGION, ROOT, SITE, ZONE
-
-#: The chaos test's properties that do not depend on its faults.
-PROPERTIES = (
-    checker.phantom_writes,
-    checker.miscounted_commands,
-    checker.incomplete_bundles,
-    checker.divergences,
-    checker.unverified_peers,
-    checker.open_alerts,
-)
+from tests.release.upgrade.builds import derive_next_build
+from tests.release.upgrade.mixed_cluster import ALL_DOMAINS, MixedCluster
+from tools.chaos.schedule import AGENTS, REGION, ROOT, SITE, ZONE
+from tools.lab.builds import CURRENT_BUILD, Build
 
 
 @pytest.mark.timeout(1800)
@@ -36,21 +26,8 @@ def test_upgrade_and_rollback_lose_nothing(tmp_path: Path) -> None:
             upgrade_site(cluster, next_build)
             roll_back(cluster)
             remove_new_features(cluster)
-
-        cluster.exchange_bundles()
-        cluster.supervisor.settle()
-        cluster.assert_no_write_lost()
-        for domain in ALL_DOMAINS:
-            cluster.supervisor.retry(partial(cluster.assert_audit_forwarded, domain))
-        cluster.assert_no_mismatch_reported()
-        cluster.assert_no_exception_logged()
-
-    assert [violation for check in PROPERTIES for violation in check(cluster.history.events())] == []
-    executions = cluster.cluster.executions()
-    for node in NODES.values():
-        assert sum(key.startswith(node) for key in executions) >= checker.MIN_COMMANDS
-    write_count = len(list_acknowledged(cluster.history) + list_acknowledged(cluster.site_history))
-    cluster.supervisor.report(f"checked {write_count} acknowledged writes and {len(executions)} command executions")
+        cluster.await_final_state()
+    cluster.assert_history_valid()
 
 
 def upgrade_root_and_zone(cluster: MixedCluster, next_build: Build) -> None:
