@@ -27,11 +27,13 @@ class DirectoryFormat:
     data_files: tuple[str, ...]
     #: How to start over. Completes the sentence "move the directory away and ...".
     start_over: str
+    #: Earlier versions that this build can read, and that the directory's owner migrates.
+    earlier_versions: tuple[int, ...] = ()
 
-    def check(self, directory: Path) -> None:
-        """Checks that a directory has this format, contains no data yet, or does not exist. Does not modify it.
+    def check(self, directory: Path) -> int:
+        """Returns a directory's version, which is the current one if it has no data yet. Does not modify it.
 
-        Raises `UnsupportedFormat` otherwise, or `OSError`.
+        Raises `UnsupportedFormat` if this build cannot read the directory, or `OSError`.
         """
         # Look for data before reading the version, because another process may be initializing the directory.
         has_data = any((directory / name).exists() for name in self.data_files)
@@ -39,11 +41,11 @@ class DirectoryFormat:
             version = _read_version(directory / FORMAT_FILE)
         except FileNotFoundError, NotADirectoryError:
             if not has_data:
-                return
-            problem = "was written by a pre-release build whose data this build cannot read"
+                return self.version
+            problem = f"contains data, but no file named {FORMAT_FILE!r}, so its format is unknown"
         else:
-            if version == self.version:
-                return
+            if version is not None and version in (self.version, *self.earlier_versions):
+                return version
             name = "an unknown format" if version is None else f"format {version}"
             problem = f"has {name}, but this build reads format {self.version}"
         raise UnsupportedFormat(
@@ -54,7 +56,11 @@ class DirectoryFormat:
     def mark(self, directory: Path) -> None:
         """Records the format in an existing directory that has passed `check`. Raises `OSError`."""
         if not (directory / FORMAT_FILE).exists():
-            write_durably(directory / FORMAT_FILE, f"{self.version}\n".encode(), private=True)
+            self.write_version(directory)
+
+    def write_version(self, directory: Path) -> None:
+        """Atomically sets a directory's version to the current one. Raises `OSError`."""
+        write_durably(directory / FORMAT_FILE, f"{self.version}\n".encode(), private=True)
 
 
 def _read_version(file: Path) -> int | None:

@@ -16,7 +16,7 @@ from souverix.formats.data_directory import FORMAT_FILE
 from souverix.node.errors import StateDirUnusable
 from souverix.node.storage.statedir import StateDir, open_read_only
 
-PRE_RELEASE = "pre-release build .* nothing was changed.* move the directory away"
+UNVERSIONED = "no file named 'format'.* nothing was changed.* move the directory away"
 
 
 def snapshot(directory: Path) -> dict[Path, tuple[int, int, bytes]]:
@@ -55,28 +55,28 @@ def config_file(data_dir: Path) -> Path:
 
 
 @pytest.mark.parametrize("entry", ["log.sqlite", "etcd", "last_seen_head.json", "store.sqlite"])
-async def test_controller_rejects_a_pre_release_directory(data_dir: Path, config_file: Path, entry: str) -> None:
+async def test_controller_rejects_an_unversioned_directory(data_dir: Path, config_file: Path, entry: str) -> None:
     (data_dir / entry).write_bytes(b"old")
     before, config = snapshot(data_dir), load_config(config_file)
-    with pytest.raises(ConfigError, match=PRE_RELEASE):
+    with pytest.raises(ConfigError, match=UNVERSIONED):
         await app.serve(config)
-    with pytest.raises(ConfigError, match=PRE_RELEASE):
+    with pytest.raises(ConfigError, match=UNVERSIONED):
         async with open_log(config):
             pass
-    with pytest.raises(ConfigError, match=PRE_RELEASE), lock_data_dir(data_dir):
+    with pytest.raises(ConfigError, match=UNVERSIONED), lock_data_dir(data_dir):
         pass
     assert snapshot(data_dir) == before
 
 
 @pytest.mark.parametrize("command", [["check"], ["issue-user", "alice", "--out", "alice"]])
-def test_controller_commands_reject_a_pre_release_directory(
+def test_controller_commands_reject_an_unversioned_directory(
     data_dir: Path, config_file: Path, command: list[str]
 ) -> None:
     (data_dir / "last_seen_head.json").write_bytes(b"old")
     before = snapshot(data_dir)
     result = CliRunner().invoke(controller_main, [*command, "--config", str(config_file)])
     assert result.exit_code != 0
-    assert "pre-release build" in result.output
+    assert "no file named 'format'" in result.output
     assert snapshot(data_dir) == before
 
 
@@ -90,7 +90,9 @@ async def test_a_controller_starts_with_only_its_keys_and_reopens_its_own_data(
 
 
 @pytest.mark.parametrize("open_state", [StateDir.open, open_read_only])
-@pytest.mark.parametrize(("version", "message"), [(None, PRE_RELEASE), ("99", "has format 99, but")])
+@pytest.mark.parametrize(
+    ("version", "message"), [(None, UNVERSIONED), ("3", "has format 3, but"), ("99", "has format 99, but")]
+)
 def test_agents_and_relays_reject_an_unsupported_format(
     data_dir: Path, open_state: Callable[[Path], object], version: str | None, message: str
 ) -> None:

@@ -24,10 +24,14 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from souverix.files import make_private_directory
+from souverix.formats.data_directory import FORMAT_FILE
 from souverix.node.clock import wait_for_any
 from souverix.node.errors import DiskUnwritable, StateDirUnusable, StateUnavailable
 from souverix.node.logs import EventLog
 from souverix.node.storage.state_format import STATE_FORMAT, check_state_format
+
+# Imported lazily, because few directories need it.
+lazy from souverix.node.storage.migration import migrate_state_dir
 
 BUSY_TIMEOUT_S = 5.0
 """How long a write waits for a reader such as `souverix-node status`. Readers finish in milliseconds."""
@@ -55,7 +59,24 @@ _MAX_PAGES = 2**31 - 1
 _AUTO_VACUUM_INCREMENTAL = 2
 """SQLite's value for incremental auto_vacuum, which lets the file shrink without a full rewrite."""
 
-_SCHEMA = """
+_LEDGER_SCHEMA = """
+CREATE TABLE command (
+    entry         INTEGER PRIMARY KEY AUTOINCREMENT,
+    node          TEXT NOT NULL,
+    command_id    TEXT NOT NULL,
+    state         TEXT NOT NULL,
+    component     TEXT NOT NULL,
+    is_repeatable INTEGER NOT NULL,
+    receive_us    INTEGER NOT NULL,
+    expire_us     INTEGER NOT NULL,
+    result        BLOB,
+    acknowledged  INTEGER NOT NULL DEFAULT 0,
+    UNIQUE (node, command_id)
+);
+CREATE INDEX command_by_state ON command (node, state, acknowledged);
+"""
+
+_SCHEMA = f"""
 CREATE TABLE node (
     node             TEXT PRIMARY KEY,
     source           TEXT NOT NULL,
@@ -98,22 +119,7 @@ CREATE TABLE report_chunk (
     PRIMARY KEY (digest, entry)
 ) WITHOUT ROWID;
 CREATE INDEX report_chunk_by_entry ON report_chunk (entry);
-
-CREATE TABLE command (
-    entry         INTEGER PRIMARY KEY AUTOINCREMENT,
-    node          TEXT NOT NULL,
-    command_id    TEXT NOT NULL,
-    state         TEXT NOT NULL,
-    component     TEXT NOT NULL,
-    is_repeatable INTEGER NOT NULL,
-    receive_us    INTEGER NOT NULL,
-    expire_us     INTEGER NOT NULL,
-    result        BLOB,
-    acknowledged  INTEGER NOT NULL DEFAULT 0,
-    UNIQUE (node, command_id)
-);
-CREATE INDEX command_by_state ON command (node, state, acknowledged);
-"""
+{_LEDGER_SCHEMA}"""
 
 Row = sqlite3.Row
 
@@ -231,8 +237,10 @@ class StateDir:
 
     @classmethod
     def open(cls, path: Path) -> StateDir:
-        """Opens and locks `path`, creating it if necessary. Raises StateDirUnusable, DiskUnwritable."""
-        check_state_format(path)
+        """Opens and locks `path`, creating or migrating it if necessary. Raises StateDirUnusable, DiskUnwritable."""
+        # Root would leave files that the agent cannot read, and would follow links that the agent has planted.
+        if _needs_migration(path) and os.geteuid() == 0 and (path / FORMAT_FILE).lstat().st_uid != 0:
+            raise StateDirUnusable(f"{path} needs a migration, which root must not run; start the agent as its owner")
         try:
             make_private_directory(path)
             STATE_FORMAT.mark(path)
@@ -252,9 +260,14 @@ class StateDir:
             raise StateDirUnusable(
                 f"{path} is in use by another agent; stop that agent or use a different --state-dir"
             ) from error
+        state = cls(path, database, lock_fd)
+        with ExitStack() as on_error:
+            on_error.callback(state.close)
+            _migrate_if_needed(path)
+            on_error.pop_all()
         database.rows(f"PRAGMA wal_autocheckpoint = {JOURNAL_PAGES}")
         database.reserve()
-        return cls(path, database, lock_fd)
+        return state
 
     def nodes(self) -> list[str]:
         """Returns the IDs of the nodes stored in this directory."""
@@ -268,6 +281,19 @@ class StateDir:
         """Closes the database and releases the lock."""
         self.database.close()
         os.close(self._lock_fd)
+
+
+def _needs_migration(path: Path) -> bool:
+    return check_state_format(path) != STATE_FORMAT.version
+
+
+def _migrate_if_needed(path: Path) -> None:
+    try:
+        if _needs_migration(path):
+            migrate_state_dir(path, _LEDGER_SCHEMA)
+    except (sqlite3.Error, OSError) as error:
+        raise_if_disk_error(path, error)
+        raise StateDirUnusable(f"cannot migrate state directory {path}: {error}") from error
 
 
 def check_owner(path: Path, stored_nodes: list[str], node: str) -> None:

@@ -25,7 +25,8 @@ from tests.fleet.released_data.archives import (
 from tests.fleet.runtime import simulated_hosts
 from tests.support.stored_reports import last_logged_report
 
-RELEASES = ["0.1.0"]
+#: Commit 7f25fd7f8 precedes release 0.1.0, but had the same version number.
+RELEASES = ["0.1.0-7f25fd7f8", "0.1.0"]
 
 
 @pytest.fixture(params=RELEASES)

@@ -167,11 +167,11 @@ def test_service_adopts_updater_files_written_under_the_agent(host: Host) -> Non
     assert (earlier / "current/program").exists()  # A running component may use it.
 
 
-def test_service_rejects_a_pre_release_state_directory(host: Host) -> None:
+def test_service_rejects_an_unversioned_state_directory(host: Host) -> None:
     (host.state / "agent.db").touch()
     before = set(host.state.rglob("*"))
     host.start()
-    wait_until(lambda: "pre-release build" in host.log, "the refusal")
+    wait_until(lambda: "no file named 'format'" in host.log, "the refusal")
     assert "Traceback" not in host.log
     assert set(host.state.rglob("*")) == before
 
