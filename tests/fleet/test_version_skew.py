@@ -1,7 +1,7 @@
 """Controllers with different feature levels never silently ignore or erase each other's data.
 
-All controllers share this process's schema. A test therefore either assigns level 2 to an existing part of the schema,
-or writes bytes that the schema lacks.
+All controllers share this process's schema. A test therefore either assigns the next level to an existing part of the
+schema, or writes bytes that the schema lacks.
 """
 
 from collections.abc import Callable, Iterator
@@ -22,13 +22,15 @@ from souverix.node.main import main as souverix_node
 from souverix.trust.certificates import to_der
 from souverix.trust.secret_values import REDACTED_PREFIX
 from souverix.v1 import command_pb2, controller_pb2, endorsement_pb2, job_pb2, node_pb2, policy_pb2, replica_pb2
-from souverix.version import VERSION
+from souverix.version import FEATURE_LEVEL, MAX_SKEW_LEVELS, VERSION
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.node_config import delivered_config
 from tests.fleet.replication import open_conflicts
 from tests.fleet.runtime import run_command
 from tests.fleet.theft import replica_of
 from tools.lab.swtpm import Manufacturer
+
+NEXT_LEVEL = FEATURE_LEVEL + 1
 
 #: Field 1999 with the value 1.
 FUTURE_FIELD = b"\xf8\x7c\x01"
@@ -37,15 +39,15 @@ BIND_AUDITOR = "create role-binding {}/audit --role auditor --member user:bob --
 
 
 @pytest.fixture
-def assign_level_2(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], None]]:
-    """Yields a function that gives level 2 to the field, enum value or event type with a given name."""
+def assign_next_level(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], None]]:
+    """Yields a function that gives the next level to the field, enum value or event type with a given name."""
 
     def clear_caches() -> None:
         features.get_aspect_level.cache_clear()
         features._find_relevant_fields.cache_clear()  # noqa: SLF001 only this fixture changes the schema
 
     def assign(name: str) -> None:
-        monkeypatch.setattr(features, "get_declared_level", lambda element: 2 if element.name == name else 1)
+        monkeypatch.setattr(features, "get_declared_level", lambda element: NEXT_LEVEL if element.name == name else 1)
         clear_caches()
 
     yield assign
@@ -94,28 +96,29 @@ def list_levels(at: Controller) -> list[int]:
 
 def test_bundles_carry_versions_and_excessive_skew_is_reported(fleet: Fleet) -> None:
     root, island = fleet.root, fleet.add_air_gapped_controller("island")
-    assert list_levels(root) == [1, 0]
+    assert list_levels(root) == [FEATURE_LEVEL, 0]
     root.send_bundle(island)
     island.admin = root.admin
     island.send_bundle(root)
     assert root.ctl("get controllers").out.count(VERSION) == 2
     assert VERSION in root.ctl("describe domain island").out
 
-    restart_at_level(fleet, 5, root)
+    too_high = FEATURE_LEVEL + MAX_SKEW_LEVELS + 1
+    restart_at_level(fleet, too_high, root)
     root.send_bundle(island)
     fleet.advance(seconds=3)
     for controller in (root, island):
         [item] = controller.attention("VERSION_SKEW")
-        assert f"{root.id} (0.5.0, level 5)" in item.cause
+        assert f"{root.id} (0.{too_high}.0, level {too_high})" in item.cause
 
-    restart_at_level(fleet, 4, root)
+    restart_at_level(fleet, too_high - 1, root)
     assert not root.attention("VERSION_SKEW")
 
 
 def test_a_controller_publishes_the_level_of_its_oldest_replica(fleet: Fleet) -> None:
     zone = fleet.add_controller("zone")
-    restart_at_level(fleet, 2, zone)
-    assert list_levels(fleet.root) == [1, 2]
+    restart_at_level(fleet, NEXT_LEVEL, zone)
+    assert list_levels(fleet.root) == [FEATURE_LEVEL, NEXT_LEVEL]
 
     standby = replica_pb2.Replica(id="r2", build={"version": "0.1.0", "feature_level": 1})
     never_started = replica_pb2.Replica(id="r3")
@@ -124,40 +127,41 @@ def test_a_controller_publishes_the_level_of_its_oldest_replica(fleet: Fleet) ->
     directory.etcd = AsyncMock(records=AsyncMock(return_value=records))
     fleet.clock.run(directory.read())
     fleet.advance(seconds=3)
-    assert list_levels(fleet.root) == [1, 1]
+    assert list_levels(fleet.root) == [FEATURE_LEVEL, 1]
 
 
 def test_a_write_is_rejected_while_one_of_its_recipients_lags(
-    fleet: Fleet, assign_level_2: Callable[[str], None]
+    fleet: Fleet, assign_next_level: Callable[[str], None]
 ) -> None:
     root, zone, island = fleet.root, fleet.add_controller("zone"), fleet.add_air_gapped_controller("island")
-    restart_at_level(fleet, 2, root)
-    assign_level_2("ROLE_AUDITOR")
+    restart_at_level(fleet, NEXT_LEVEL, root)
+    assign_next_level("ROLE_AUDITOR")
 
     assert (
-        "uses Role.ROLE_AUDITOR, which requires feature level 2, but would reach "
-        f"{island.id} (version unknown), {zone.id} ({VERSION}, level 1)"
+        f"uses Role.ROLE_AUDITOR, which requires feature level {NEXT_LEVEL}, but would reach "
+        f"{island.id} (version unknown), {zone.id} ({VERSION}, level {FEATURE_LEVEL})"
     ) in get_rejection(root, BIND_AUDITOR.format("global"))
 
-    restart_at_level(fleet, 2, zone)
+    restart_at_level(fleet, NEXT_LEVEL, zone)
     root.ctl(BIND_AUDITOR.format("zone"))
 
-    restart_at_level(fleet, 1, zone)
-    assert list_levels(root) == [2, 0, 1]
+    restart_at_level(fleet, FEATURE_LEVEL, zone)
+    assert list_levels(root) == [NEXT_LEVEL, 0, FEATURE_LEVEL]
     root.ctl("set role-binding zone/audit --member user:bob")
     root.ctl("delete role-binding zone/audit")
     assert "VERSION_SKEW" in get_rejection(root, BIND_AUDITOR.format("zone"))
     assert "VERSION_SKEW" in get_rejection(root, BIND_AUDITOR.format("zone"), "--dry-run")
 
     root.ctl(BIND_AUDITOR.format("zone"), "--allow-version-skew")  # The root forwards this write.
-    assert f'"lagging_controllers": "{zone.id} (0.1.0, level 1)"' in zone.ctl("get audit -o json").out
+    build = f"0.{FEATURE_LEVEL}.0, level {FEATURE_LEVEL}"
+    assert f'"lagging_controllers": "{zone.id} ({build})"' in zone.ctl("get audit -o json").out
 
 
 def test_a_nested_field_needs_an_override_only_when_it_changes(
-    fleet: Fleet, assign_level_2: Callable[[str], None]
+    fleet: Fleet, assign_next_level: Callable[[str], None]
 ) -> None:
     root = fleet.root
-    assign_level_2("target_version")
+    assign_next_level("target_version")
     root.ctl("create policy global/base --version app=1 --yes --allow-version-skew")
     root.ctl("set policy global/base --policy-version v2 --yes")
     assert ".target_version, which requires" in get_rejection(root, "set policy global/base --version app=2 --yes")
@@ -165,14 +169,14 @@ def test_a_nested_field_needs_an_override_only_when_it_changes(
 
 
 def test_a_core_event_type_has_no_override_but_a_revocation_is_never_held_back(
-    fleet: Fleet, assign_level_2: Callable[[str], None]
+    fleet: Fleet, assign_next_level: Callable[[str], None]
 ) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
-    assign_level_2("authority")
+    assign_next_level("authority")
     transfer = "federation transfer-authority zone --reason drill --allow-version-skew --to"
     assert "cannot be overridden" in get_rejection(root, transfer, root.id)
 
-    assign_level_2("retirement")
+    assign_next_level("retirement")
     root.ctl("federation retire", zone.name, "--reason=closed", "--force", "--yes")
 
 
@@ -257,7 +261,7 @@ def test_an_unknown_event_type_is_replicated_and_still_reported_after_a_restart(
     root.ctl("create node edge-7")
     monkeypatch.setitem(codec.BODY_TAGS, "unknown_state", b"\xfa\x3f")  # Field 1023.
     write_unvalidated(fleet, Key("global", "nodes/edge-7", codec.UNKNOWN_ASPECTS[Lane.STATE]))
-    restart_at_level(fleet, 1, zone)
+    restart_at_level(fleet, FEATURE_LEVEL, zone)
 
     for controller in (root, zone):
         [item] = controller.attention("UNSUPPORTED_DATA")
@@ -268,16 +272,16 @@ def test_an_unknown_event_type_is_replicated_and_still_reported_after_a_restart(
     assert '"erased_data": "events of unknown types"' in root.ctl("get audit -o json").out
 
 
-def test_each_new_use_of_a_feature_needs_an_override(fleet: Fleet, assign_level_2: Callable[[str], None]) -> None:
+def test_each_new_use_of_a_feature_needs_an_override(fleet: Fleet, assign_next_level: Callable[[str], None]) -> None:
     fleet.root.ctl("create policy global/base --version app=1 --yes")
-    assign_level_2("target_version")
+    assign_next_level("target_version")
     assert "VERSION_SKEW" in get_rejection(fleet.root, "set policy global/base --version sip=1 --yes")
 
 
-def test_the_items_of_a_batch_are_checked_separately(fleet: Fleet, assign_level_2: Callable[[str], None]) -> None:
+def test_the_items_of_a_batch_are_checked_separately(fleet: Fleet, assign_next_level: Callable[[str], None]) -> None:
     fleet.root.ctl("create node tagged --tag edge")
     fleet.root.ctl("create node untagged")
-    assign_level_2("tags")
+    assign_next_level("tags")
     request = node_pb2.BatchUpdateNodesRequest()
     for name in ("nodes/tagged", "nodes/untagged"):
         request.items.add(node={"name": name, "spec": {"tags": ["edge"], "labels": {"rack": "a"}}})
@@ -287,11 +291,11 @@ def test_the_items_of_a_batch_are_checked_separately(fleet: Fleet, assign_level_
 
 
 def test_a_rejected_item_does_not_exempt_the_next_from_admission(
-    fleet: Fleet, assign_level_2: Callable[[str], None]
+    fleet: Fleet, assign_next_level: Callable[[str], None]
 ) -> None:
     fleet.root.ctl("create node first")
     fleet.root.ctl("create node second")
-    assign_level_2("tags")
+    assign_next_level("tags")
     request = node_pb2.BatchUpdateNodesRequest()
     request.items.add(node={"name": "nodes/first", "spec": {"tags": ["edge"]}})
     desired_state = {"components": {"app": {"configuration": {"password": f"{REDACTED_PREFIX}0"}}}}
@@ -308,12 +312,12 @@ def import_key(fleet: Fleet, fingerprint: str, *tags: str) -> None:
     fleet.root.api.ImportEndorsementKeys(request)
 
 
-def test_a_replacement_is_not_exempt_as_a_deletion(fleet: Fleet, assign_level_2: Callable[[str], None]) -> None:
+def test_a_replacement_is_not_exempt_as_a_deletion(fleet: Fleet, assign_next_level: Callable[[str], None]) -> None:
     import_key(fleet, "a" * 64)
-    assign_level_2("tags")
+    assign_next_level("tags")
     with pytest.raises(grpc.RpcError) as rejection:
         import_key(fleet, "b" * 64, "edge")
-    assert "requires feature level 2" in str(rejection.value.details())
+    assert f"requires feature level {NEXT_LEVEL}" in str(rejection.value.details())
 
 
 def test_an_endorsement_key_with_an_unknown_field_admits_no_tpm(fleet: Fleet) -> None:
@@ -349,12 +353,12 @@ def test_a_node_in_an_unknown_phase_can_be_wiped(fleet: Fleet) -> None:
 
 
 def test_aborting_and_deleting_a_staged_policy_need_no_override(
-    fleet: Fleet, assign_level_2: Callable[[str], None]
+    fleet: Fleet, assign_next_level: Callable[[str], None]
 ) -> None:
     root = fleet.root
     fleet.add_node("edge-7")
     root.ctl("create policy global/base --config app:port=1 --soak-time 1h --yes")
-    assign_level_2("soak_time")
+    assign_next_level("soak_time")
     fleet.advance(seconds=3)
     root.ctl("rollout abort global/base --reason test")
     root.ctl("delete policy global/base --yes")
@@ -379,24 +383,24 @@ def test_a_site_cannot_block_its_move_by_claiming_a_level_that_no_release_has(fl
 
 
 def test_a_site_move_checks_feature_levels_and_unknown_event_types(
-    fleet: Fleet, assign_level_2: Callable[[str], None], monkeypatch: pytest.MonkeyPatch
+    fleet: Fleet, assign_next_level: Callable[[str], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     root, zone, region = fleet.root, fleet.add_controller("zone"), fleet.add_controller("region", level="regional")
     move = "federation move zone --new-parent region --as moved --yes"
     for domain, recipient in (("region", zone), ("zone", region)):
-        assign_level_2("ROLE_AUDITOR")
+        assign_next_level("ROLE_AUDITOR")
         root.ctl(BIND_AUDITOR.format(domain), "--allow-version-skew")
-        assert f"level 2, but the move would send it to {recipient.id}" in get_rejection(root, move)
+        assert f"level {NEXT_LEVEL}, but the move would send it to {recipient.id}" in get_rejection(root, move)
         root.ctl(move, "--dry-run", "--allow-version-skew")
         root.ctl(f"delete role-binding {domain}/audit")
     root.ctl(move, "--dry-run")
 
-    assign_level_2("authority")
+    assign_next_level("authority")
     rejection = get_rejection(root, move, "--allow-version-skew")
     assert "the data of region" in rejection
     assert "cannot be overridden" in rejection
 
-    assign_level_2("")
+    assign_next_level("")
     monkeypatch.setitem(codec.BODY_TAGS, "unknown_state", b"\xfa\x3f")  # Field 1023.
     write_unvalidated(fleet, Key("zone", "policies/planted", codec.UNKNOWN_ASPECTS[Lane.STATE]))
     assert "cannot copy" in get_rejection(root, move)
