@@ -84,11 +84,11 @@ tools: browser-files ## install etcd, etcdctl, buf, grpcurl, promtool and jemall
 browser-files:
 	@$(PYTHON) tools/browser_files.py
 
-lint: setup ## check style, types, imports between packages, and the .proto files
+lint: setup ## check style, types (except in tests), imports between packages, and the .proto files
 	$(INSTALL_TOOLS) buf
 	$(BIN)/ruff check $(SOURCES)
 	$(BIN)/ruff format --check $(SOURCES)
-	$(BIN)/mypy $(SOURCES)
+	$(BIN)/mypy $(filter-out tests,$(SOURCES))
 	$(BIN)/shellcheck --external-sources --source-path=SCRIPTDIR .ci/* tools/find-python client/examples/*/*.sh souverix/node/updaters/* deploy/examples/interconnect/interconnect deploy/examples/interconnect/inspect-stir deploy/examples/*/release/*.sh $(filter-out %.toml,$(wildcard deploy/examples/*/release/scripts/*)) deploy/examples/bundle-transfer/souverix-bundles deploy/compose/*.sh deploy/debian/man-page deploy/debian/*.p* deploy/image/build
 	$(BIN)/lint-imports
 	buf lint

@@ -163,7 +163,7 @@ def test_an_open_link_is_no_evidence_while_the_zone_cannot_write(
     def fail_in_zone(*arguments: object) -> object:
         if current_machine.get() is zone:
             raise LogUnavailable("the disk is full")
-        return append(*arguments)  # type: ignore[arg-type]
+        return append(*arguments)
 
     with mock.patch.object(SqliteLog, "append", fail_in_zone):
         node.stop()

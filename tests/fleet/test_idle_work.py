@@ -52,7 +52,7 @@ def test_idle_controller_fires_few_timers(fleet: Fleet, monkeypatch: pytest.Monk
     timers: Counter[object] = Counter()
 
     def run_timer(timer: asyncio.TimerHandle) -> None:
-        timers[timer._context.get(current_machine)] += 1  # type: ignore[attr-defined]  # noqa: SLF001
+        timers[timer._context.get(current_machine)] += 1  # noqa: SLF001
         asyncio.Handle._run(timer)  # noqa: SLF001 asyncio has no hook for timers
 
     monkeypatch.setattr(asyncio.TimerHandle, "_run", run_timer)

@@ -19,5 +19,5 @@ if __name__ == "__main__":
             return honest(self, domain, node, now_ms)
         return MaintainedState(action_pb2.ResolvedConfig.FromString(lie.read_bytes()))
 
-    DesiredStates.maintained_state = lying  # type: ignore[method-assign]
+    DesiredStates.maintained_state = lying
     main()

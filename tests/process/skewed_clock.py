@@ -36,7 +36,7 @@ def bend(ahead_s: Path) -> None:
 
     time.time_ns = time_ns
     time.time = lambda: time_ns() / 1e9
-    SourceFileLoader.exec_module = exec_module  # type: ignore[assignment, method-assign]
+    SourceFileLoader.exec_module = exec_module
 
 
 if __name__ == "__main__":

@@ -85,7 +85,7 @@ async def kept_alive(etcd: Etcd, *, until_s: float, ttl_s: float = TTL_S) -> Asy
             get_member=AsyncMock(return_value=member),
             mark_unhealthy=etcd.mark_unhealthy,
         )
-        lease = Lease(connection, 7, ttl_s, until_s - ttl_s)  # type: ignore[arg-type]
+        lease = Lease(connection, 7, ttl_s, until_s - ttl_s)
         lease.keep_alive()
         yield lease
         await lease.abandon()

@@ -132,9 +132,7 @@ def test_invalid_tokens_are_rejected_with_a_reason_and_audited(harness: OidcFede
     }
     for reason, token in bad.items():
         rejection = expect_rpc_error(
-            lambda token=token: harness.root.stub.WhoAmI(  # type: ignore[misc]
-                WHOAMI, timeout=DEADLINE_S, metadata=as_person(token)
-            )
+            lambda token=token: harness.root.stub.WhoAmI(WHOAMI, timeout=DEADLINE_S, metadata=as_person(token))
         )
         assert (rejection.code(), error_reason(rejection)) == (grpc.StatusCode.UNAUTHENTICATED, reason)
     assert error_reason(expect_rpc_error(lambda: harness.root.stub.WhoAmI(WHOAMI))) == "TOKEN_MISSING"
@@ -205,7 +203,7 @@ def test_forwarded_write_preserves_user_and_groups_within_the_zone(harness: Oidc
 
     wait_until(known_at_the_zone, "the binding at the zone")
     assert create(ZONE).receipt.controller == "global-control"
-    assert harness.admin.policy(ZONE, "by-dora").update_principal == "oidc:auth0|dora#1@corp"  # type: ignore[union-attr]
+    assert harness.admin.policy(ZONE, "by-dora").update_principal == "oidc:auth0|dora#1@corp"
     assert error_reason(expect_rpc_error(lambda: create(ROOT))) == "ACCESS_DENIED"
 
 

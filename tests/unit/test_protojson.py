@@ -19,7 +19,7 @@ REQUEST = ExportBackupRequest(recipient_public_key=KEY)
 def build_status() -> Message:
     status = Status(message="a+b/c")
     status.details.add().Pack(REQUEST)
-    return status  # type: ignore[no-any-return]
+    return status
 
 
 @pytest.mark.parametrize(

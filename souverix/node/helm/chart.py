@@ -79,7 +79,7 @@ class Chart:
         self._upgrade(f"--description={self.describe()}", f"--labels={COMPONENT_LABEL}={self._release.component}")
 
     def _upgrade(self, *options: str) -> str:
-        # Helm 4.2 would overwrite a newer CRD on installation, and ignores `crds/` on upgrade, so we apply CRDs instead.
+        # Helm 4.2 would overwrite a newer CRD on installation, and ignores `crds/` on upgrade. See `crds.py`.
         common = ("--install", "--skip-crds", "--reset-values", "--server-side=true", "--force-conflicts")
         return self._helm("upgrade", self._directory, *common, *options)
 

@@ -227,8 +227,7 @@ def test_an_embedded_etcd_starts_serves_and_stops_with_its_controller(
     process.wait_for_log('"serving"')
     with Clients(root_layout.address("global")) as clients:
         wait_until(
-            lambda: root_layout.status("global") is not None and root_layout.status("global").leader,  # type: ignore[union-attr]
-            "the leadership",
+            lambda: root_layout.status("global") is not None and root_layout.status("global").leader, "the leadership"
         )
         clients.create_policy("global", "p", "v1")
         status = root_layout.status("global")

@@ -76,7 +76,7 @@ class Node:
 
     async def _fetch(self, send: Send) -> nodelink_pb2.ConnectRequest:
         kind = "hello" if isinstance(send, SendHello) else "heartbeat"
-        return nodelink_pb2.ConnectRequest(**{kind: {}})  # type: ignore[arg-type]
+        return nodelink_pb2.ConnectRequest(**{kind: {}})
 
     @asynccontextmanager
     async def _dial(self) -> AsyncIterator[LinkCall]:

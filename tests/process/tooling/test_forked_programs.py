@@ -29,7 +29,7 @@ def test_forked_process_handles_signals_and_writes_its_log(tmp_path: Path) -> No
     command += ["--controller", "127.0.0.1:1", "--state-dir", str(tmp_path / "state")]
     for number, status in ((signal.SIGTERM, 0), (signal.SIGKILL, -signal.SIGKILL)):
         agent = start_process(tmp_path, f"agent-{number}", command)
-        wait_until(lambda agent=agent: "dialling" in agent.log_path.read_text(), "its log")  # type: ignore[misc]
+        wait_until(lambda agent=agent: "dialling" in agent.log_path.read_text(), "its log")
         assert agent.process.poll() is None
         agent.process.send_signal(number)
         assert agent.process.wait(60) == status

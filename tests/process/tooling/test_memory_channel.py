@@ -82,7 +82,7 @@ async def test_metadata_is_sent_in_both_directions(channel: Any) -> None:
 async def test_rejection_includes_its_status(channel: Any) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as exc_info:
         await channel.unary_unary("/test/Refuse")(b"")
-    status = rpc_status.from_call(exc_info.value)  # type: ignore[arg-type]
+    status = rpc_status.from_call(exc_info.value)
     assert status == status_pb2.Status(code=code_pb2.NOT_FOUND, message="there is none")
 
 

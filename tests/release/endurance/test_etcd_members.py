@@ -146,7 +146,7 @@ def check_client_errors(load: PolicyLoad) -> None:
     """Checks that each client error gives its reason, a remedy and a retry time."""
     for error in load.refusals:
         assert error_reason(error) in ("NOT_LEADER", "LOG_UNAVAILABLE", "OUTCOME_UNKNOWN")
-        status = rpc_status.from_call(error)  # type: ignore[arg-type]
+        status = rpc_status.from_call(error)
         assert status is not None
         assert any(word in status.message for word in ("retry", "repeat", "another replica")), error
         assert any(detail.Is(error_details_pb2.RetryInfo.DESCRIPTOR) for detail in status.details)

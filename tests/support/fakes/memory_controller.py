@@ -147,7 +147,7 @@ class MemoryController:
         self.identity = Identity(self.name, self.identity.domain, incarnation)
         while due := self.state.reappend_queue.next_offsets(2):
             commits = [self.commits[offset] for offset in due]
-            self.submit(lambda proposal, commits=commits: reappend(proposal, commits))  # type: ignore[misc]
+            self.submit(lambda proposal, commits=commits: reappend(proposal, commits))
 
     def set_strategy(self, domain: str, strategy: domain_pb2.ConflictStrategy) -> None:
         """Writes the conflict strategy of a domain."""

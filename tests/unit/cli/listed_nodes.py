@@ -24,7 +24,7 @@ def node(id: str, **facts: object) -> node_pb2.Node:
         domain="edge-zone-a1",
         etag="e1",
         connectivity=connectivity_pb2.Connectivity(link=live),
-        **facts,  # type: ignore[arg-type]
+        **facts,
     )
 
 

@@ -33,7 +33,7 @@ def item(**fields: object) -> attention_pb2.AttentionItem:
         state=attention_pb2.ATTENTION_STATE_OPEN,
         etag="e1",
     )
-    shown.MergeFrom(attention_pb2.AttentionItem(**fields))  # type: ignore[arg-type]
+    shown.MergeFrom(attention_pb2.AttentionItem(**fields))
     return shown
 
 

@@ -18,7 +18,7 @@ WHY = ("--reason", "lost")
 
 def revocation(**kind: object) -> revocation_pb2.Revocation:
     spec = revocation_pb2.RevocationSpec(reason="lost")
-    spec.certificates.MergeFrom(revocation_pb2.RevokedCertificates(**kind))  # type: ignore[arg-type]
+    spec.certificates.MergeFrom(revocation_pb2.RevokedCertificates(**kind))
     return revocation_pb2.Revocation(domain="zone", spec=spec, etag="e1", update_principal="user:alice")
 
 

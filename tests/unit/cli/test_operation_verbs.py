@@ -114,7 +114,7 @@ def verdict(**facts: object) -> audit_pb2.VerifyAuditResponse:
 
 
 def summary(**facts: int) -> audit_pb2.VerifyAuditResponse:
-    return audit_pb2.VerifyAuditResponse(summary=audit_pb2.VerifySummary(**facts))  # type: ignore[arg-type]
+    return audit_pb2.VerifyAuditResponse(summary=audit_pb2.VerifySummary(**facts))
 
 
 READING = audit_pb2.VerifyAuditResponse(progress=audit_pb2.VerifyProgress(commits_read=5, commits_total=10))

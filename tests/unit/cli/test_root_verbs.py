@@ -141,7 +141,7 @@ async def test_root_chain_is_shown_and_extracted_from_a_bundle(roots: list[Ed255
     export = Export(tmp_path)
     head = export.head()
     head.root_chain.append(sign_rotation([], bytes(32), roots[0], roots[1]))
-    export.head = lambda: head  # type: ignore[method-assign]
+    export.head = lambda: head
     [path] = export.written()
     result = await ctl("bundle", "inspect", str(path), "--root-chain", "out.bin")
     assert result.exit_code == ExitCode.OK, result.err

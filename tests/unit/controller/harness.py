@@ -321,7 +321,7 @@ class Controller:
         while commits := await other.replica.read_commits(offset, 1 << 20):
             for commit in commits:
                 for batch in commit.batches:
-                    receipt = await self.submit(lambda p, batch=batch: p.receive(other.name, batch))  # type: ignore[misc]
+                    receipt = await self.submit(lambda p, batch=batch: p.receive(other.name, batch))
                     assert receipt in (ReceiveResult.ACCEPTED, ReceiveResult.DUPLICATE), receipt
             offset += len(commits)
 

@@ -117,7 +117,7 @@ class ControllerTree:
             await place.start()
         for place in self.places.values():
             await until(
-                lambda place=place: place.replica.state.authority.get_path(place.domain),  # type: ignore[misc]
+                lambda place=place: place.replica.state.authority.get_path(place.domain),
                 f"the authority of {place.domain}",
             )
 

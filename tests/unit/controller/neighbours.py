@@ -168,7 +168,7 @@ class Neighbours:
                 await self.as_root(domain, "CreatePolicy", **fields)
             ways = [way for zone in zones for way in ((zone, "global"), ("global", zone))]
             await until(
-                lambda probe=probe, ways=ways: all(self.tree[to].has_policy(of, probe) for of, to in ways),  # type: ignore[misc]
+                lambda probe=probe, ways=ways: all(self.tree[to].has_policy(of, probe) for of, to in ways),
                 f"a write over each link: {ways}",
             )
 
@@ -283,7 +283,7 @@ class Neighbours:
         for at, role in (("region", options_pb2.ROLE_DOMAIN_ADMIN), ("zone-a", ROLES["operator"])):
             await self.write(at, key, access_pb2.RoleBindingSpec(role=role, members=["user:operator"]))
             written_ms = wall_clock_ms()
-            await until(lambda ms=written_ms: wall_clock_ms() > ms, "a later timestamp")  # type: ignore[misc]
+            await until(lambda ms=written_ms: wall_clock_ms() > ms, "a later timestamp")
         await self.heal()
         top = self.tree["global"].replica
         await until(lambda: top.state.conflicts.recorded, "the record of the conflict")

@@ -108,7 +108,7 @@ async def expect_rpc_error(call: Any) -> RpcFailure:
     """Awaits a call that must fail, and returns its error."""
     with pytest.raises(grpc.aio.AioRpcError) as exc_info:
         await call
-    status = rpc_status.from_call(exc_info.value)  # type: ignore[arg-type]
+    status = rpc_status.from_call(exc_info.value)
     assert status is not None, exc_info.value.details()
     info = error_details_pb2.ErrorInfo()
     assert any(detail.Unpack(info) for detail in status.details)

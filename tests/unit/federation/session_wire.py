@@ -50,7 +50,7 @@ class SessionEnd:
                 domain=controller.identity.domain,
                 incarnation=controller.identity.incarnation,
                 peer_role=role,
-                **{"peers": {peer.name: peer.identity.domain}, **settings},  # type: ignore[arg-type]
+                **{"peers": {peer.name: peer.identity.domain}, **settings},
             ),
             get_verification,
         )

@@ -92,7 +92,7 @@ def test_genesis_is_valid_only_as_the_first_event_of_its_stream(
     write = root.state.decoder.decode(stream, 1, root.commits[0].batches[0].events[0])
     assert write is not None
     keys = KeyRing(Ed25519Verifier(), root.root_signer.public_key)
-    assert not adopt_genesis(write._replace(**changed), stream, keys, AuthorityTable())  # type: ignore[arg-type]
+    assert not adopt_genesis(write._replace(**changed), stream, keys, AuthorityTable())
 
 
 def test_genesis_in_another_stream_is_invalid(root: MemoryController) -> None:

@@ -25,9 +25,9 @@ def record(domain: str, **fields: object) -> authority_pb2.AuthorityRecord:
     )
     for name, value in fields.items():
         if name == "since":
-            record.since.extend(value)  # type: ignore[arg-type]
+            record.since.extend(value)
         elif name == "autonomy":
-            record.autonomy.CopyFrom(value)  # type: ignore[arg-type]
+            record.autonomy.CopyFrom(value)
         else:
             setattr(record, name, value)
     return record

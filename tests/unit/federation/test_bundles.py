@@ -58,7 +58,7 @@ def own_batches(region: MemoryController) -> list[event_pb2.EventBatch]:
 
 
 def take_in(controller: MemoryController, peer: str, batches: list[event_pb2.EventBatch]) -> list[ReceiveResult]:
-    return [controller.submit(lambda p, batch=batch: p.receive(peer, batch)) for batch in batches]  # type: ignore[misc]
+    return [controller.submit(lambda p, batch=batch: p.receive(peer, batch)) for batch in batches]
 
 
 def test_bundle_delivers_the_same_events_as_a_session(root: MemoryController, region: MemoryController) -> None:

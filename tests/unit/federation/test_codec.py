@@ -29,12 +29,7 @@ UNKNOWN_BODY = b"\xfa\x3f\x02hi"
 
 
 def policy_event(**fields: object) -> event_pb2.Event:
-    return event_pb2.Event(
-        hlc=7,
-        subject="policies/p1",
-        policy=policy_pb2.PolicySpec(version="v1"),
-        **fields,  # type: ignore[arg-type]
-    )
+    return event_pb2.Event(hlc=7, subject="policies/p1", policy=policy_pb2.PolicySpec(version="v1"), **fields)
 
 
 def test_every_event_body_is_an_aspect_with_a_rule() -> None:

@@ -13,10 +13,7 @@ def test_new_domain_records_are_written_to_its_control_lane_in_dependency_order(
     batch = root.commits[-1].batches[0]
     assert (batch.stream.domain, batch.stream.controller) == ("region-a", "global-control")
     stream = next(s for s in root.state.streams if s.domain == "region-a")
-    aspects = [
-        root.state.decoder.decode(stream, number, raw).aspect  # type: ignore[union-attr]
-        for number, raw in enumerate(batch.events, 1)
-    ]
+    aspects = [root.state.decoder.decode(stream, number, raw).aspect for number, raw in enumerate(batch.events, 1)]
     assert aspects == ["authority", "key_grant", "domain_spec", "existence"]
 
 

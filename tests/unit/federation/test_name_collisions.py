@@ -72,7 +72,7 @@ def declare_staging(controller: MemoryController, parent: str = "") -> None:
 
 def place(controller: MemoryController, **placement: object) -> None:
     domain = controller.identity.domain
-    body = records_pb2.Placement(**{"domain": domain, "epoch": 1, **placement})  # type: ignore[arg-type]
+    body = records_pb2.Placement(**{"domain": domain, "epoch": 1, **placement})
     controller.submit(lambda p: p.write(domain, NODE, PLACEMENT, body, principal="user:a"))
 
 

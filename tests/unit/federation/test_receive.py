@@ -166,7 +166,7 @@ def test_malformed_batch_is_an_error(region: MemoryController, broken: dict[str,
     for field, value in broken.items():
         if field == "events":
             del batch.events[:]
-            batch.events.extend(value)  # type: ignore[arg-type]
+            batch.events.extend(value)
         else:
             setattr(batch, field, value)
     proposal = proposal_of(region)

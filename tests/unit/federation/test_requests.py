@@ -44,7 +44,7 @@ def test_oldest_requests_are_evicted_at_the_limit() -> None:
 
 
 def update_request(**fields: str) -> node_pb2.UpdateNodeRequest:
-    request = node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", **fields))  # type: ignore[arg-type]
+    request = node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", **fields))
     request.node.spec.labels.update({"site": "lisbon", "rack": "7"})
     return request
 

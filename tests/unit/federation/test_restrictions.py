@@ -366,7 +366,7 @@ def history(rng: random.Random) -> CompromisedTree:
         }
         write(region, ZONE)
         root.revoke_controller(region.name, streams)
-    tree.branch = branch  # type: ignore[attr-defined]
+    tree.branch = branch
     return tree
 
 
@@ -374,7 +374,7 @@ def history(rng: random.Random) -> CompromisedTree:
 @given(st.integers(0, 2**32), st.integers(0, 2**32))
 def test_outcome_is_independent_of_arrival_order(seed: int, order: int) -> None:
     tree = history(random.Random(seed))
-    branch = tree.branch  # type: ignore[attr-defined]
+    branch = tree.branch
     writers = [tree.root, tree.region, tree.zone, branch]
     outcomes = []
     for rng in (random.Random(order), random.Random(order + 1)):
@@ -401,7 +401,7 @@ def test_outcome_is_independent_of_arrival_order(seed: int, order: int) -> None:
 def test_checkpoint_and_tail_give_the_same_bounds_and_outcome(seed: int) -> None:
     rng = random.Random(seed)
     tree = history(rng)
-    branch = tree.branch  # type: ignore[attr-defined]
+    branch = tree.branch
     observer = tree.observer()
     batches = batches_of(tree.root, tree.region, tree.zone, branch)
     for batch in sorted(batches, key=lambda batch: (batch.first_sequence, rng.random())):

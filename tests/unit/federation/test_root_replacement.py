@@ -63,7 +63,7 @@ def offer(sender: MemoryController, receiver: MemoryController, domain: str = ""
     for commit in sender.commits:
         for batch in commit.batches:
             if domain in ("", batch.stream.domain):
-                receiver.submit(lambda proposal, batch=batch: proposal.receive(sender.name, batch))  # type: ignore[misc]
+                receiver.submit(lambda proposal, batch=batch: proposal.receive(sender.name, batch))
 
 
 def read_version(controller: MemoryController, domain: str) -> str:

@@ -321,7 +321,7 @@ def test_timestamp_cap_recomputes_the_winner(root: MemoryController, region: Mem
     zone.write_policy("edge-a1", "from the future")
     region.now_ms += 60_000
     region.write_policy("edge-a1", "in time")
-    by_hlc = sorted([region.state.winner(key), zone.state.winner(key)], key=lambda w: w.hlc)  # type: ignore[union-attr]
+    by_hlc = sorted([region.state.winner(key), zone.state.winner(key)], key=lambda w: w.hlc)
     assert by_hlc[1] is zone.state.winner(key)
     region.now_ms += 60_000
 

@@ -47,7 +47,7 @@ class Fleet:
             body = node_pb2.DesiredState(components=app(writer.name))
             in_place = not writer.state.authority.is_master_of_record(writer.name, domain)
             writer.submit(
-                lambda p, body=body, in_place=in_place: p.write(  # type: ignore[misc]
+                lambda p, body=body, in_place=in_place: p.write(
                     domain, NODE, DESIRED.aspect, body, principal="user:a", unconfirmed=in_place
                 )
             )

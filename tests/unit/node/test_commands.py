@@ -87,7 +87,7 @@ async def test_node_cannot_be_wiped_by_a_command(harness: CommandHarness) -> Non
 
 
 async def test_step_without_a_hook_is_rejected(harness: CommandHarness) -> None:
-    result = await harness.result_of(command_frame("c", complete_step=command_pb2.CompleteStep(step=1)))  # type: ignore[arg-type]
+    result = await harness.result_of(command_frame("c", complete_step=command_pb2.CompleteStep(step=1)))
     assert result.state == REJECTED
     assert "perform the step manually" in result.error_message
 

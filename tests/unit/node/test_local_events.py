@@ -44,7 +44,7 @@ def drain_backlog(backlog: Backlog) -> list[nodelink_pb2.Report]:
 
 def event(**fields: object) -> observation_pb2.LocalEvent:
     named = {"program": "backup", "type": "backup_failed", "severity": INFO, **fields}
-    return observation_pb2.LocalEvent(**named)  # type: ignore[arg-type]
+    return observation_pb2.LocalEvent(**named)
 
 
 @pytest.fixture

@@ -57,10 +57,7 @@ def test_corrupt_value_is_reported(damage: str) -> None:
 
 def test_unchanged_secret_is_reported_as_its_declared_ciphertext() -> None:
     declared: Json = {"port": 1, "password": secret(PASSWORD, "password")}
-    assert conceal_secrets({"port": 2.0, "password": PASSWORD}, FIELDS, [declared], KEY) == {
-        **declared,  # type: ignore[dict-item]
-        "port": 2.0,
-    }
+    assert conceal_secrets({"port": 2.0, "password": PASSWORD}, FIELDS, [declared], KEY) == {**declared, "port": 2.0}
 
 
 @pytest.mark.parametrize("value", ["hunter2", 7.0, ["hunter2"], {"old": "hunter2"}])

@@ -86,7 +86,7 @@ class Replicas:
     async def wait_until_copied(self, name: str) -> None:
         """Waits until a replica knows that the other replicas have copied all its content."""
         for store in (self.hosts[name].blobs, self.hosts[name].payloads):
-            await until(lambda s=store: self._are_in_step(name, s.additions), "the copies")  # type: ignore[misc]
+            await until(lambda s=store: self._are_in_step(name, s.additions), "the copies")
 
     def _are_in_step(self, name: str, added: content_feed.ContentFeed) -> bool:
         known = added._followers.keys()  # noqa: SLF001

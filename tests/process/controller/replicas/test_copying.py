@@ -140,7 +140,7 @@ async def test_a_new_replica_fetches_the_archive_of_a_compacted_log(
     log = first.log
     for _ in range(30):
         record = audit_pb2.AuditRecord(principal="user:alice", message=random.randbytes(1000).hex())
-        await first.journal().submit(lambda p, r=record: write_audit(p, r, domain=DOMAIN))  # type: ignore[misc]
+        await first.journal().submit(lambda p, r=record: write_audit(p, r, domain=DOMAIN))
     await until(lambda: len(log.trimmed_segments()) > 1, "the compaction")
     second = (await replicas.start("r2")).replica
     assert isinstance(second.log, ArchivedLog)

@@ -48,7 +48,7 @@ async def test_a_standby_that_missed_rotations_and_a_compaction_takes_over(
             await to_thread(operator.advance, DOMAIN, step)
     for _ in range(30):
         record = audit_pb2.AuditRecord(principal="user:alice", message=random.randbytes(1000).hex())
-        await first.journal().submit(lambda p, r=record: write_audit(p, r, domain=DOMAIN))  # type: ignore[misc]
+        await first.journal().submit(lambda p, r=record: write_audit(p, r, domain=DOMAIN))
     assert isinstance(log, ArchivedLog)
     await until(lambda: log.start > missed_from, "the compaction")
 

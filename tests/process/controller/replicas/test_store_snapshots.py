@@ -35,7 +35,7 @@ async def write_entries(leader: Replica, count: int) -> None:
     for _ in range(count):
         message = random.randbytes(ENTRY_BYTES // 2).hex()
         record = audit_pb2.AuditRecord(principal="user:alice", message=message)
-        await leader.journal().submit(lambda p, r=record: write_audit(p, r, domain=DOMAIN))  # type: ignore[misc]
+        await leader.journal().submit(lambda p, r=record: write_audit(p, r, domain=DOMAIN))
     end_offset = leader.state.next_offset
     await until(lambda: leader.store.durable_to >= end_offset, "the checkpoint")
 

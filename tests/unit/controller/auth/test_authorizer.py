@@ -44,7 +44,7 @@ class Federation:
 
     def bind(self, member: str, role: Role, domain: str, *, exists: bool = True) -> None:
         spec = access_pb2.RoleBindingSpec(members=[member])
-        spec.role = role.value  # type: ignore[assignment]
+        spec.role = role.value
         name = f"bindings/{role.label}-{member.partition(':')[2]}"
         existence = records_pb2.Existence(exists=exists, time=timestamp(1))
         self.write(domain, name, EXISTENCE, existence)

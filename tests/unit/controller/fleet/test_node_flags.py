@@ -46,7 +46,7 @@ def shelf() -> CountingStore:
                 (PLACEMENT, records_pb2.Placement(domain=ROOT, epoch=1)),
                 (EXISTENCE, records_pb2.Existence(exists=number % 2 == 0)),
             ):
-                proposal.write(ROOT, f"nodes/n{number}", aspect, body, principal="a")  # type: ignore[attr-defined]
+                proposal.write(ROOT, f"nodes/n{number}", aspect, body, principal="a")
 
     root.submit(create)
     shelf = CountingStore(root.state)

@@ -17,8 +17,8 @@ def record(controller: Controller, aspect: str) -> Any:
 async def transfer_leadership(first: Controller, second: Controller) -> None:
     """Makes `second` the leader in place of `first`."""
     first.host.node_links.stop()
-    first.replica.is_lease_valid = lambda: False  # type: ignore[method-assign]
-    first.replica.log.campaign = _never  # type: ignore[method-assign]
+    first.replica.is_lease_valid = lambda: False
+    first.replica.log.campaign = _never
     await first.log.leases[-1].release()
     await until(lambda: second.host.node_links.link_manager.is_serving)
 

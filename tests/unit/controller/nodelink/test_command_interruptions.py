@@ -104,7 +104,7 @@ async def test_nothing_is_sent_before_its_commit_is_durable(controller: Controll
         await durable.wait()
         return await append(*given)
 
-    log.append = held_append  # type: ignore[method-assign, assignment]
+    log.append = held_append
     agent = ScriptedAgent(controller)
     await agent.handshake()
     await agent.report_version(1, "1.0")
@@ -133,7 +133,7 @@ async def test_log_outage_delays_reports_and_commands_without_losing_any(control
             raise LogUnavailable("the disk is away")
         return await append(*given)
 
-    log.append = unavailable_twice  # type: ignore[method-assign, assignment]
+    log.append = unavailable_twice
     await agent.report_version(1, "1.0")
     await agent.send(result=success_result(command.id))
     kinds: set[str] = set()

@@ -187,7 +187,7 @@ async def test_a_watch_sends_the_deliveries_that_changed(controller: Controller)
     assert [node for node, _ in steps[:3]] == ["n1", "n2", "n3"]
     for number, (agent, frame) in enumerate(zip(agents, frames, strict=True), 1):
         await agent.send(result=success_result(frame.command.command_id))
-        await until(lambda number=number: steps[-1] == (f"n{number}", SUCCEEDED))  # type: ignore[misc]
+        await until(lambda number=number: steps[-1] == (f"n{number}", SUCCEEDED))
     async with asyncio.timeout(60):
         await watching
 

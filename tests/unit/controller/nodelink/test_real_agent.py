@@ -48,7 +48,7 @@ async def test_agent_enrolls_reports_and_runs_commands(tmp_path: Path) -> None:
         override = node_pb2.DesiredState(components={"app": node_pb2.ComponentSpec(configuration=document)})
         await write_records(controller, f"nodes/{NODE}", desired_state=override)
         await until(lambda: app_state(record(controller, "actual_state")).configuration == document)
-        await until(lambda: controller.host.node_links.links.get(NODE).rtt_s is not None)  # type: ignore[union-attr]
+        await until(lambda: controller.host.node_links.links.get(NODE).rtt_s is not None)
 
 
 async def test_an_agent_follows_its_controller_to_the_next_leader(tmp_path: Path) -> None:

@@ -124,7 +124,7 @@ def test_invalid_batch_is_rejected_with_a_reason(
     heartbeats: RelayHeartbeats, batch: dict[str, list[int]], complaint: str
 ) -> None:
     with pytest.raises(LinkProtocolError, match=complaint):
-        heartbeats.apply_batch(relay_pb2.HeartbeatBatch(**batch), 1.0)  # type: ignore[arg-type]
+        heartbeats.apply_batch(relay_pb2.HeartbeatBatch(**batch), 1.0)
 
 
 def test_a_freed_index_is_unknown(heartbeats: RelayHeartbeats) -> None:

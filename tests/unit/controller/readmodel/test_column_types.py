@@ -17,7 +17,7 @@ def test_out_of_range_number_is_clamped_and_enum_becomes_unspecified(column: Col
     assert column.number is not None
     limits, columns = np.iinfo(column.number.dtype), NodeColumns()
     for value, clamped in ((2**70, limits.max), (-(2**70), limits.min)):
-        columns.put("n1", NodeSummary("d")._replace(**{column.name: value}))  # type: ignore[arg-type]
+        columns.put("n1", NodeSummary("d")._replace(**{column.name: value}))
         assert columns.column(column.name)[0] == (0 if column.number.is_enum else clamped)
 
 

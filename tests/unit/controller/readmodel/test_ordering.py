@@ -60,7 +60,7 @@ def test_pages_combine_into_all_nodes_in_order(seed: int, order: list[tuple[str,
 
     wanted = sorted(fitting, reverse=by_id == "id desc")
     for name, down in reversed(order):
-        wanted.sort(key=lambda node_id, key=KEYS[name]: key(held[node_id]), reverse=down)  # type: ignore[misc]
+        wanted.sort(key=lambda node_id, key=KEYS[name]: key(held[node_id]), reverse=down)
 
     found: list[str] = []
     cursor = None

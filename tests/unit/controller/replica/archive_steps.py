@@ -26,9 +26,7 @@ async def write_reports(at: CompactingReplica, count: int) -> None:
         state = node_pb2.ActualState(components=running_app(f"{number} " + "x" * 2048))
         node = f"nodes/n{number % NODES}"
         await at.replica.journal().submit(
-            lambda p, node=node, state=state: p.write(  # type: ignore[misc]
-                "zone", node, ACTUAL_STATE, state, principal="node"
-            )
+            lambda p, node=node, state=state: p.write("zone", node, ACTUAL_STATE, state, principal="node")
         )
 
 

@@ -55,7 +55,7 @@ class CompactingReplica:
         for _ in range(count):
             body = policy_pb2.PolicySpec(version=random.randbytes(1024).hex())
             await self.replica.journal().submit(
-                lambda p, body=body: p.write("zone", "policies/p", POLICY, body, principal="u")  # type: ignore[misc]
+                lambda p, body=body: p.write("zone", "policies/p", POLICY, body, principal="u")
             )
 
     async def stored(self) -> None:

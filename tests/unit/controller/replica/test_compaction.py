@@ -192,7 +192,7 @@ async def test_compaction_continues_after_a_failure(
         failed += 1
         if failed < 3:
             raise OSError(28, "No space left on device")
-        write(*arguments)  # type: ignore[arg-type]
+        write(*arguments)
 
     monkeypatch.setattr(ArchiveDirectory, "write", failing)
     running = asyncio.create_task(leader.compaction.run())

@@ -332,7 +332,7 @@ async def test_state_history_is_pruned_from_segments_already_pruned_for_reports(
     for number in range(60):
         spec = node_pb2.NodeSpec(display_name=f"{number} " + "x" * 2048)
         await leader.replica.journal().submit(
-            lambda p, spec=spec: p.write("zone", "nodes/n1", NODE_SPEC, spec, principal="u")  # type: ignore[misc]
+            lambda p, spec=spec: p.write("zone", "nodes/n1", NODE_SPEC, spec, principal="u")
         )
     await fill_archive(leader, 0)
     sizes = []

@@ -26,7 +26,7 @@ FLEET_ADMIN = as_caller("user:root")
 
 
 def role_binding_spec(role: Role, *members: str) -> access_pb2.RoleBindingSpec:
-    return access_pb2.RoleBindingSpec(role=role.value, members=members)  # type: ignore[arg-type]
+    return access_pb2.RoleBindingSpec(role=role.value, members=members)
 
 
 async def _write(at: Controller, key: Key, body: Any, *, unconfirmed: bool = False) -> None:

@@ -203,7 +203,7 @@ async def test_stream_error_follows_the_messages_already_sent(harness: CallHarne
     assert await stream.read() is not grpc.aio.EOF
     with pytest.raises(grpc.aio.AioRpcError) as exc_info:
         await stream.read()
-    status = rpc_status.from_call(exc_info.value)  # type: ignore[arg-type]
+    status = rpc_status.from_call(exc_info.value)
     assert status is not None
     info = error_details_pb2.ErrorInfo()
     assert status.details[0].Unpack(info)
@@ -279,7 +279,7 @@ async def test_a_service_error_keeps_its_own_code_and_retry(harness: CallHarness
     )
     with pytest.raises(grpc.aio.AioRpcError) as exc_info:
         await harness.unary()
-    status = rpc_status.from_call(exc_info.value)  # type: ignore[arg-type]
+    status = rpc_status.from_call(exc_info.value)
     assert status is not None
     retry = error_details_pb2.RetryInfo()
     assert any(detail.Unpack(retry) for detail in status.details)

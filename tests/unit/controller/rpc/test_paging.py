@@ -75,7 +75,7 @@ def test_oversized_item_gets_its_own_page() -> None:
 
 def test_deleted_items_do_not_count_toward_the_page_size() -> None:
     items = {**policies_of({"a": 10, "c": 10}), "b": None}
-    assert pages(items, 2) == [["a", "c"]]  # type: ignore[arg-type]
+    assert pages(items, 2) == [["a", "c"]]
 
 
 @pytest.mark.parametrize("token", ["!", "W1+/", "bm9uc2Vuc2U", "W10", "x" * (MAX_TOKEN_BYTES + 1), "ü"])

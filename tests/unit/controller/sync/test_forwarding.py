@@ -70,7 +70,7 @@ async def test_rejection_from_the_master_arrives_unchanged(three_levels: Control
         await three_levels["global"].create_policy("zone", "taken")
     statuses: list[status_pb2.Status] = []
     for rejection in (near, far):
-        status = rpc_status.from_call(rejection.value)  # type: ignore[arg-type]
+        status = rpc_status.from_call(rejection.value)
         assert status is not None
         statuses.append(status)
     assert statuses[0] == statuses[1]

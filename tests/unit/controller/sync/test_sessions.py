@@ -56,7 +56,7 @@ async def test_sessions_resume_by_position_after_disconnects(tree: ControllerTre
         await until(lambda: not zone.session_up(), "the child sees the cut")
         await zone.create_policy("zone", f"cut-off-{number}")
         link.heal()
-        await until(lambda n=number: root.has_policy("zone", f"cut-off-{n}"), "the write above")  # type: ignore[misc]
+        await until(lambda n=number: root.has_policy("zone", f"cut-off-{n}"), "the write above")
     held = {s: h.received for s, h in zone.replica.state.streams.items() if s.domain == "zone"}
     await until(lambda: all(root.replica.state.received(s) == n for s, n in held.items()), "equal streams")
     # Nothing was stored twice: each of the child's events is in exactly one of the parent's commits.

@@ -45,7 +45,7 @@ async def zone(tree: ControllerTree) -> AsyncIterator[Controller]:
 
 async def test_link_is_live(zone: Controller) -> None:
     (parent,) = (await zone.api.list_peers(controller_pb2.ListPeersRequest(), as_caller())).peers
-    assert zone.links.peers()[0].debt.events > 0  # type: ignore[union-attr]
+    assert zone.links.peers()[0].debt.events > 0
     assert parent.state == controller_pb2.PEER_STATE_LIVE
 
 

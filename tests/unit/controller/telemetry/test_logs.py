@@ -4,7 +4,7 @@ import re
 import sys
 
 import pytest
-from grpc._cython import cygrpc  # type: ignore[attr-defined]
+from grpc._cython import cygrpc
 
 from controller.telemetry import logs
 from souverix.telemetry.context import new_trace

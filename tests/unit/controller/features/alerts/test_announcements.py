@@ -23,7 +23,7 @@ def message_of(item: QueueItem) -> attention_pb2.AttentionItem:
         kind=item.kind.number,
         domain=item.domain,
         resource=item.subject,
-        severity=int(item.severity),  # type: ignore[arg-type]
+        severity=int(item.severity),
         examples=item.examples,
     )
 
@@ -54,7 +54,7 @@ class AlertHarness:
         for news, id_ in due:
             item = self.queue.get(id_)
             ended = news is WebhookEventType.ENDED or item is None
-            message = self.announced.open_items[id_] if ended else message_of(item)  # type: ignore[arg-type]
+            message = self.announced.open_items[id_] if ended else message_of(item)
             messages.append((news, message, f"m{next(self._numbers)}"))
         self.announced.enqueue(messages, 1_000)
 

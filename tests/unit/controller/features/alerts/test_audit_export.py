@@ -13,7 +13,7 @@ def entry(**record: object) -> audit_pb2.AuditEntry:
         controller="region-a-control",
         incarnation="2",
         sequence=7,
-        record=audit_pb2.AuditRecord(**record),  # type: ignore[arg-type]
+        record=audit_pb2.AuditRecord(**record),
     )
     entry.time.FromMilliseconds(1_700_000_000_250)
     return entry

@@ -35,7 +35,7 @@ async def test_failed_export_is_counted_and_restarted(monkeypatch: pytest.Monkey
     counted: list[tuple[float, str]] = []
     export, journal = FailingExport(), Any
     task = asyncio.create_task(
-        SupervisedExport(export, lambda value, *names: counted.append((value, *names))).run(journal)  # type: ignore[arg-type]
+        SupervisedExport(export, lambda value, *names: counted.append((value, *names))).run(journal)
     )
     async with asyncio.timeout(30):
         await export.works.wait()

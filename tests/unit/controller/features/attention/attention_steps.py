@@ -28,7 +28,7 @@ async def write_node_record(root: Controller, node: str, aspect: str, body: Any,
 
 
 async def write_link_state(root: Controller, node: str, mode: int, domain: str = ROOT, ago_s: int = 60) -> None:
-    body = connectivity_pb2.LinkState(mode=mode, reason="agent_stopped")  # type: ignore[arg-type]
+    body = connectivity_pb2.LinkState(mode=mode, reason="agent_stopped")
     body.since.CopyFrom(timestamp(time.time_ns() // 1_000_000 - ago_s * 1000))
     await write_node_record(root, node, "link_state", body, domain)
 

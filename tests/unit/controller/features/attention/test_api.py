@@ -259,8 +259,8 @@ async def test_marks_are_checked_like_other_writes(root: Controller) -> None:
         (mark_request(state=SNOOZED, reason="r", snooze=Duration(seconds=10**8)), "snooze"),
         (mark_request("", state=OPEN), "name"),
         (attention_pb2.GetAttentionItemRequest(name="nodes/n1"), "name"),
-        (attention_pb2.ListAttentionItemsRequest(kinds=[99]), "kinds"),  # type: ignore[list-item]
-        (attention_pb2.ListAttentionItemsRequest(states=[0]), "states"),  # type: ignore[list-item]
+        (attention_pb2.ListAttentionItemsRequest(kinds=[99]), "kinds"),
+        (attention_pb2.ListAttentionItemsRequest(states=[0]), "states"),
         (attention_pb2.ListAttentionItemsRequest(min_score=-1), "min_score"),
         (attention_pb2.ListAttentionItemsRequest(domain="NO"), "domain"),
         (attention_pb2.ListAttentionItemsRequest(page_token="x"), "page_token"),

@@ -37,7 +37,7 @@ def record_conflicts(controller: MemoryController) -> None:
     for due in controller.state.conflicts.ready_to_record():
         record = build_conflict_record(due, controller.state.rank, resolved=False)
         controller.submit(
-            lambda p, record=record: p.write(  # type: ignore[misc]
+            lambda p, record=record: p.write(
                 record.domain, f"conflicts/{record.conflict_id}", CONFLICT, record, principal="controller:x"
             )
         )

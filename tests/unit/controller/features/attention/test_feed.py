@@ -94,7 +94,7 @@ async def create(root: Controller, *nodes: str) -> None:
 
 
 def link(mode: int, ago_s: int = 60) -> connectivity_pb2.LinkState:
-    state = connectivity_pb2.LinkState(mode=mode, reason="connection_lost")  # type: ignore[arg-type]
+    state = connectivity_pb2.LinkState(mode=mode, reason="connection_lost")
     state.since.CopyFrom(timestamp(_now_ms() - ago_s * 1000))
     return state
 

@@ -34,7 +34,7 @@ class Auditor:
         request = GetMessageClass(described.input_type)(**fields)
         metadata = [("souverix-principal", "user:operator"), ("souverix-client", "console")]
         if why and "reason" in described.input_type.fields_by_name:
-            request.reason = why  # type: ignore[attr-defined]
+            request.reason = why
         else:
             metadata.append(("souverix-reason", why))
 

@@ -78,7 +78,7 @@ async def test_a_restoration_is_forwarded_to_the_master_of_record(
     pair.root.scripted.up.add(pair.zone.name)
     reply = await pair.root.api.restore_conflict_value(restore(conflict, pair.root.name), as_caller())
     assert reply.receipt.controller == pair.zone.name
-    assert pair.zone.state.winner(POLICY).body().version == "from-above"  # type: ignore[union-attr]
+    assert pair.zone.state.winner(POLICY).body().version == "from-above"
 
 
 async def test_restoring_on_behalf_of_the_master_requires_autonomy(tmp_path: Path) -> None:
@@ -124,7 +124,7 @@ async def test_restored_placement_gets_the_next_epoch(pair: ConflictingPair) -> 
         records_pb2.Placement(domain="edge-zone-a1", epoch=2),
     )
     await pair.zone.api.restore_conflict_value(restore(conflict, pair.zone.name), as_caller())
-    assert pair.zone.state.winner(key).body().epoch == 5  # type: ignore[union-attr]
+    assert pair.zone.state.winner(key).body().epoch == 5
 
 
 async def test_conflicts_are_listed_newest_first_in_pages_and_filtered(pair: ConflictingPair) -> None:

@@ -17,7 +17,7 @@ SUMMARY = domain_pb2.DOMAIN_VIEW_SUMMARY
 
 
 async def create(root: Controller, domain: str, parent: str = "global", **fields: object) -> domain_pb2.Domain:
-    spec = domain_pb2.DomainSpec(parent=parent, **fields)  # type: ignore[arg-type]
+    spec = domain_pb2.DomainSpec(parent=parent, **fields)
     request = domain_pb2.CreateDomainRequest(domain_id=domain, spec=spec)
     created: domain_pb2.Domain = (await root.stub.CreateDomain(request)).domain
     return created

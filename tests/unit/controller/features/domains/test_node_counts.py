@@ -56,7 +56,7 @@ async def test_absent_and_drifting_nodes_are_counted(
     old = node_pb2.ActualState(components=running_app("1.0.0"))
     for aspect, body in ((LINK_STATE, away), (ACTUAL_STATE, old)):
         await controller.replica.journal().submit(
-            lambda p, a=aspect, b=body: p.write(ROOT, "nodes/away", a, b, principal="node:away")  # type: ignore[misc]
+            lambda p, a=aspect, b=body: p.write(ROOT, "nodes/away", a, b, principal="node:away")
         )
     await controller.replica.nodes.catch_up()
     hour = int(time.time()) // 3600

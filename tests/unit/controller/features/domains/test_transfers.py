@@ -37,7 +37,7 @@ async def tree(federation: UnlinkedFederation) -> Tree:
 
 
 def transfer(to: str, domain: str = "edge-zone-a1", **fields: object) -> domain_pb2.TransferAuthorityRequest:
-    return domain_pb2.TransferAuthorityRequest(domain=domain, to_controller=to, **fields)  # type: ignore[arg-type]
+    return domain_pb2.TransferAuthorityRequest(domain=domain, to_controller=to, **fields)
 
 
 async def authority_of(controller: Controller, domain: str) -> domain_pb2.DomainAuthority:

@@ -174,7 +174,7 @@ async def test_token_is_sent_only_to_its_pinned_controller(parent: EnrollmentHar
     for wrong in ({"root_sha256": bytes(32)}, {"path": ["above"]}):
         details = join_pb2.JoinTokenDetails(**wrong)
         details.MergeFrom(token.details)
-        details.root_sha256 = wrong.get("root_sha256", details.root_sha256)  # type: ignore[assignment]
+        details.root_sha256 = wrong.get("root_sha256", details.root_sha256)
         with pytest.raises(JoinRejected, match=r"(?i)no credentials were sent"):
             await Child().join(replace(token, details=details))
     await Child().join(token)

@@ -54,7 +54,7 @@ class TpmSite:
         self.zone, self.stub, self.state = zone, zone.stub, zone.replica.state
         self._stack, self._new_tpm = stack, new_tpm
         self._tls = zone.federation.certificates.client_tls(DOMAIN)
-        self.relay = ScriptedRelay(self, shown=self.issue_manually(Kind.RELAY, "relay-1"))  # type: ignore[arg-type]
+        self.relay = ScriptedRelay(self, shown=self.issue_manually(Kind.RELAY, "relay-1"))
         self.streams = itertools.count()
 
     def issue_manually(self, kind: Kind, name: str) -> Credentials:

@@ -37,7 +37,7 @@ async def create_sample_fleet(controller: Controller) -> None:
 
 
 def relationship_spec(start: str, end: str, type_: int = SIGNALING, **more: Any) -> graph_pb2.RelationshipSpec:
-    return graph_pb2.RelationshipSpec(from_node=start, to_node=end, type=type_, **more)  # type: ignore[arg-type]
+    return graph_pb2.RelationshipSpec(from_node=start, to_node=end, type=type_, **more)
 
 
 async def create_relationship(

@@ -162,7 +162,7 @@ async def test_node_reports_and_isolation_affect_edge_health(root: Controller) -
         await write_link_state(root, node, "zone-1", "LIVE")
 
     async def report(value: int) -> None:
-        actual = node_pb2.ActualState(runtime=node_pb2.RuntimeState(health=value))  # type: ignore[arg-type]
+        actual = node_pb2.ActualState(runtime=node_pb2.RuntimeState(health=value))
         await root.replica.journal().submit(
             lambda p: p.write("zone-1", "nodes/n1", ACTUAL_STATE, actual, principal="x:y")
         )

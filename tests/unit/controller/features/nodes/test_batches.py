@@ -18,7 +18,7 @@ from tests.unit.controller.single_controllers import expect_rpc_error, serve_zon
 
 
 def creations(count: int, **fields: object) -> list[node_pb2.CreateNodeRequest]:
-    return [node_pb2.CreateNodeRequest(node_id=f"n{i}", **fields) for i in range(count)]  # type: ignore[arg-type]
+    return [node_pb2.CreateNodeRequest(node_id=f"n{i}", **fields) for i in range(count)]
 
 
 def declarations(count: int, version: str) -> list[node_pb2.UpdateNodeRequest]:

@@ -28,7 +28,7 @@ def write_node(proposal: Proposal, domain: str) -> None:
 
 
 def write_link(proposal: Proposal, domain: str, mode: int, reason: str = "") -> None:
-    link = connectivity_pb2.LinkState(mode=mode, reason=reason)  # type: ignore[arg-type]
+    link = connectivity_pb2.LinkState(mode=mode, reason=reason)
     proposal.write(domain, "nodes/n1", LINK_STATE, link, principal="controller:x")
 
 

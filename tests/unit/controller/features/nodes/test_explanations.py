@@ -193,7 +193,7 @@ async def test_losing_value_reports_the_deciding_reason(
 
 async def test_modes_and_phases_are_explained_by_their_transitions(upgraded: Controller) -> None:
     for mode, reason in ((1, "first_contact"), (4, "connection_lost")):
-        link = connectivity_pb2.LinkState(mode=mode, reason=reason, evidence="seen so")  # type: ignore[arg-type]
+        link = connectivity_pb2.LinkState(mode=mode, reason=reason, evidence="seen so")
         await write_report(upgraded, link, LINK_STATE)
     reply = await explain(upgraded, "mode")
 

@@ -205,7 +205,7 @@ async def test_historical_view_matches_the_state_replayed_to_that_commit(root: C
     async def read(first: int, max_bytes: int) -> list[Any]:
         return commits[first : first + 1]
 
-    replica.read_commits = read  # type: ignore[method-assign,assignment]
+    replica.read_commits = read
     remembered = []
     for _ in range(150):
         fleet.step()
@@ -232,7 +232,7 @@ async def test_historical_list_matches_the_list_at_that_time(root: Controller, s
     async def read(first: int, max_bytes: int) -> list[Any]:
         return commits[first : first + (1 if max_bytes == 1 else 7)]
 
-    replica.read_commits = read  # type: ignore[method-assign,assignment]
+    replica.read_commits = read
     remembered = []
     for _ in range(100):
         fleet.step()

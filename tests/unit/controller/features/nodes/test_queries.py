@@ -33,9 +33,7 @@ async def report(root: Controller, node: str, version: str) -> None:
 
 
 async def list_nodes(root: Controller, **query: object) -> node_pb2.ListNodesResponse:
-    reply: node_pb2.ListNodesResponse = await root.stub.ListNodes(
-        node_pb2.ListNodesRequest(**query)  # type: ignore[arg-type]
-    )
+    reply: node_pb2.ListNodesResponse = await root.stub.ListNodes(node_pb2.ListNodesRequest(**query))
     return reply
 
 
@@ -113,7 +111,7 @@ async def test_listed_drift_matches_get_without_the_details(root: Controller) ->
 
 async def test_invalid_filter_or_order_error_identifies_the_field(root: Controller) -> None:
     for query in ({"filter": "colour = red"}, {"order_by": "colour"}):
-        request = node_pb2.ListNodesRequest(**query)  # type: ignore[arg-type]
+        request = node_pb2.ListNodesRequest(**query)
         error = await expect_rpc_error(root.stub.ListNodes(request))
         assert error.code is grpc.StatusCode.INVALID_ARGUMENT
         assert error.info.metadata["field"] in query
@@ -149,9 +147,7 @@ async def test_deleted_nodes_are_excluded_and_modes_can_be_filtered(root: Contro
     link = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS)
     for node in ("a", "b"):
         await root.replica.journal().submit(
-            lambda p, node=node: p.write(  # type: ignore[misc]
-                "global", f"nodes/{node}", LINK_STATE, link, principal="controller:x"
-            )
+            lambda p, node=node: p.write("global", f"nodes/{node}", LINK_STATE, link, principal="controller:x")
         )
     assert ids(await list_nodes(root, filter="mode = AUTONOMOUS")) == ["a", "b"]
 

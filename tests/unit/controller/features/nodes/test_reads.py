@@ -25,7 +25,7 @@ async def report(root: Controller, node: str, aspect: Aspect, body: object) -> N
 
 
 async def ids(root: Controller, **query: object) -> list[str]:
-    reply = await root.stub.ListNodes(node_pb2.ListNodesRequest(**query))  # type: ignore[arg-type]
+    reply = await root.stub.ListNodes(node_pb2.ListNodesRequest(**query))
     return [node.id for node in reply.nodes]
 
 

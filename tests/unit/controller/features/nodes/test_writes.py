@@ -16,7 +16,7 @@ WHOLE = FieldMask(paths=["spec", "desired_state"])
 
 
 async def create(root: Controller, node_id: str = "n1", **fields: object) -> node_pb2.Node:
-    reply = await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id=node_id, **fields))  # type: ignore[arg-type]
+    reply = await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id=node_id, **fields))
     node: node_pb2.Node = reply.node
     return node
 

@@ -86,7 +86,7 @@ async def test_streams_report_received_and_applied_positions_and_blockers(
     for commit in await zone.replica.read_commits(0, 1 << 20):
         for batch in commit.batches:
             if batch.stream.controller == zone.name:
-                await root.submit(lambda p, batch=batch: p.receive("region-a-control", batch))  # type: ignore[misc]
+                await root.submit(lambda p, batch=batch: p.receive("region-a-control", batch))
 
     reply = await root.api.list_streams(controller_pb2.ListStreamsRequest(domain="edge-zone-a1"), as_caller())
 

@@ -64,9 +64,7 @@ async def written_for(root: Controller, zone: Controller) -> bytes:
     for commit in range(COMMITS):
         subjects = [f"policies/p{commit}-{number}" for number in range(POLICIES_A_COMMIT)]
         await root.submit(
-            lambda p, names=subjects: [  # type: ignore[misc]
-                p.write(ROOT, name, POLICY, spec, principal="user:alice") for name in names
-            ]
+            lambda p, names=subjects: [p.write(ROOT, name, POLICY, spec, principal="user:alice") for name in names]
         )
     blobs = BlobStore(root.directory / "values")
     peer = get_bundle_peer(root.config, root.state, zone.name)

@@ -30,10 +30,7 @@ def extend_chain(root: Controller, old: Ed25519Signer, new: Ed25519Signer) -> Ch
 
 
 async def state(at: Controller, chain: Chain, **fields: object) -> signing_key_pb2.PublishRootChainResponse:
-    request = signing_key_pb2.PublishRootChainRequest(
-        chain=signing_key_pb2.RootChain(rotations=chain),
-        **fields,  # type: ignore[arg-type]
-    )
+    request = signing_key_pb2.PublishRootChainRequest(chain=signing_key_pb2.RootChain(rotations=chain), **fields)
     reply: signing_key_pb2.PublishRootChainResponse = await at.api.publish_root_chain(request, as_caller())
     return reply
 

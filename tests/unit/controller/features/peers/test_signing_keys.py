@@ -50,21 +50,19 @@ async def tree(federation: UnlinkedFederation) -> Tree:
 def revoke_request(**fields: object) -> signing_key_pb2.RevokeControllerRequest:
     fields.setdefault("controller", ZONE_CONTROL)
     fields.setdefault("reason", "taken over")
-    return signing_key_pb2.RevokeControllerRequest(**fields)  # type: ignore[arg-type]
+    return signing_key_pb2.RevokeControllerRequest(**fields)
 
 
 async def test_revocation_covers_all_applied_events(tree: Tree) -> None:
     body = node_pb2.NodeSpec(display_name="x")
     for number in range(3):
-        await tree.zone.submit(
-            lambda p, n=number: p.write(ZONE, f"nodes/n{n}", NODE_SPEC, body, principal="x")  # type: ignore[misc]
-        )
+        await tree.zone.submit(lambda p, n=number: p.write(ZONE, f"nodes/n{n}", NODE_SPEC, body, principal="x"))
     await tree.region.receive_from(tree.zone)
 
     reply = await tree.region.api.revoke_controller(revoke_request(), as_caller())
 
     key = Key(ZONE, f"controllers/{ZONE_CONTROL}", STREAM_REVOKED)
-    revocation = tree.region.state.winner(key).body()  # type: ignore[union-attr]
+    revocation = tree.region.state.winner(key).body()
     [end] = revocation.streams
     assert (end.domain, end.lane, end.last_sequence) == (ZONE, int(Lane.STATE), 3)
     assert (revocation.incarnation, reply.stream_count, reply.voided_event_count) == (get_generation_end("1"), 1, 0)
@@ -183,7 +181,7 @@ async def test_rejected_batch_is_listed_until_discarded(tree: Tree) -> None:
     assert (shown.state, shown.peer) == (controller_pb2.BATCH_STATE_REJECTED, ZONE_CONTROL)
     request = controller_pb2.DecideUnappliedBatchRequest(name=shown.name, reason="forged")
     for decision, error in ((0, InvalidWrite), (controller_pb2.BATCH_DECISION_ACCEPT, WrongState)):
-        request.decision = decision  # type: ignore[assignment]
+        request.decision = decision
         with pytest.raises(error):
             await tree.region.api.decide_unapplied_batch(request, as_caller())
 

@@ -19,10 +19,7 @@ NAME = "domains/global/policies/p1"
 
 async def create(root: Controller, policy_id: str = "p1", **fields: object) -> policy_pb2.Policy:
     request = policy_pb2.CreatePolicyRequest(
-        domain="global",
-        policy_id=policy_id,
-        spec=policy_pb2.PolicySpec(version="v1"),
-        **fields,  # type: ignore[arg-type]
+        domain="global", policy_id=policy_id, spec=policy_pb2.PolicySpec(version="v1"), **fields
     )
     created: policy_pb2.Policy = (await root.stub.CreatePolicy(request)).policy
     return created

@@ -100,7 +100,7 @@ def ledger_deliveries(site: SimulatedController) -> list[Callable[[], None]]:
         above.ledger = replace(above.ledger, downstream={**above.ledger.downstream, holder: heard})
         above.needed[holder] = missing
 
-    deliveries: list[Callable[[], None]] = [lambda b=below: to_below(b) for below in site.below]  # type: ignore[misc]
+    deliveries: list[Callable[[], None]] = [lambda b=below: to_below(b) for below in site.below]
     above = site.above
     return deliveries if above is None else [*deliveries, lambda: to_above(above)]
 

@@ -53,7 +53,7 @@ class Surroundings:
         self.withheld: dict[str, bytes] = {}
         self.downloads = 0
         self.fetched: list[str] = []
-        self.ahead = ReleasePrefetcher(controller.replica, self, self)  # type: ignore[arg-type]
+        self.ahead = ReleasePrefetcher(controller.replica, self, self)
 
     async def fetch(self, digest: str) -> None:
         self.fetched.append(digest)

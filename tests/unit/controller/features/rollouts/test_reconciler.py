@@ -475,7 +475,7 @@ async def test_a_step_in_an_unknown_state_counts_as_silent(controller: Controlle
     await until(lambda: nodes_assigned_version(controller))
     record = NODE_ASSIGNMENT.message()
     record.CopyFrom(read_assignment(controller.replica.state, ROOT, "nodes/n1"))
-    record.steps[0].state = 99  # type: ignore[assignment]
+    record.steps[0].state = 99
     await controller.write(Key(ROOT, "nodes/n1", NODE_ASSIGNMENT), record)
     await controller.clock.advance(seconds=10)
     assert (await explain_rollout(controller)).nodes[0].state == "silent"

@@ -140,7 +140,7 @@ async def test_status_shows_a_disconnected_zone_as_unknown_and_lists_agents_that
     await to_thread(operator.advance, ROOT, FINISH, force=True)
     only = (operator.root.certificate,)
     for domain in (ROOT, REGION, ZONE):
-        await until(lambda d=domain: tree.credentials(d).roots == only, "the old root gone")  # type: ignore[misc]
+        await until(lambda d=domain: tree.credentials(d).roots == only, "the old root gone")
     audits = [item.write.body() for item in tree.hosts[ROOT].replica.state.audits]
     assert any("node:earlier" in entry.details["left_behind"] for entry in audits)
 

@@ -23,7 +23,7 @@ def step(
 ) -> assignment_pb2.Step:
     """Returns a step to version 2.0, which entered its state `since_ms` after it started."""
     return assignment_pb2.Step(
-        state=state.value,  # type: ignore[arg-type]
+        state=state.value,
         id="step-1",
         start_time=timestamp(BEGAN_MS),
         update_time=timestamp(BEGAN_MS + since_ms),

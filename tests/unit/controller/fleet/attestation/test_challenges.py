@@ -17,7 +17,7 @@ def challenge(node: str, nonce: bytes, made_s: float = 0.0, link: bytes = LINK) 
 
 def rejection_reason(challenges: Challenges, *asked: object) -> str:
     with pytest.raises(StatementRejected) as exc_info:
-        challenges.consume(*asked)  # type: ignore[arg-type]
+        challenges.consume(*asked)
     return exc_info.value.reason
 
 

@@ -115,4 +115,4 @@ def test_delivery_round_trips_through_protobuf(state: DeliveryState) -> None:
 
 
 def test_state_from_a_newer_release_is_not_mistaken_for_a_known_one() -> None:
-    assert delivery_from_message("d", command_pb2.Delivery(state=99)) is None  # type: ignore[arg-type]
+    assert delivery_from_message("d", command_pb2.Delivery(state=99)) is None

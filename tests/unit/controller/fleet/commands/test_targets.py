@@ -18,7 +18,7 @@ def create(controller: MemoryController, domain: str, *nodes: str, exists: bool 
                 (EXISTENCE, records_pb2.Existence(exists=exists)),
                 (PLACEMENT, records_pb2.Placement(domain=domain, epoch=1)),
             ):
-                proposal.write(domain, f"nodes/{node}", aspect, body, principal="user:test")  # type: ignore[attr-defined]
+                proposal.write(domain, f"nodes/{node}", aspect, body, principal="user:test")
 
     controller.submit(decide)
 
@@ -46,7 +46,7 @@ def within(domain: str, *, subtree: bool = False) -> command_pb2.Targets:
 
 def command_request(**fields: object) -> command_pb2.IssueCommandRequest:
     action = command_pb2.Action(ping=command_pb2.Ping())
-    return command_pb2.IssueCommandRequest(**{"action": action, **fields})  # type: ignore[arg-type]
+    return command_pb2.IssueCommandRequest(**{"action": action, **fields})
 
 
 def test_nearest_upstream_controller_delivers(root: MemoryController) -> None:

@@ -23,9 +23,7 @@ def issue(controller: MemoryController, **placed: tuple[str, ...]) -> None:
     request = command_pb2.IssueCommandRequest(action=command_pb2.Action(ping=command_pb2.Ping()))
     targets = {domain.replace("_", "-"): nodes for domain, nodes in placed.items()}
     for domain, record in build_command_records(request, "c1", targets, "me", START_MS).items():
-        controller.submit(
-            lambda p, d=domain, f=record: p.write(d, "commands/c1", COMMAND, f, principal="user:a")  # type: ignore[misc]
-        )
+        controller.submit(lambda p, d=domain, f=record: p.write(d, "commands/c1", COMMAND, f, principal="user:a"))
 
 
 def cancel(controller: MemoryController, domain: str, reason: str, principal: str) -> None:
@@ -86,7 +84,7 @@ def test_a_views_etag_changes_with_every_step(root: MemoryController) -> None:
 @pytest.mark.parametrize("state", [0, 99, -1])
 def test_unknown_delivery_state_counts_as_pending(root: MemoryController, state: int) -> None:
     issue(root, **{ROOT: ("n0",)})
-    delivery = command_pb2.Delivery(command_id="c1", node="n0", state=state)  # type: ignore[arg-type]
+    delivery = command_pb2.Delivery(command_id="c1", node="n0", state=state)
     key = get_delivery_key(DeliveryTarget(ROOT, "c1", "n0"))
     root.submit(lambda p: p.write(*key, delivery, principal="controller:a"))
     assert (command_view(root).deliveries.pending, command_view(root).done) == (1, False)

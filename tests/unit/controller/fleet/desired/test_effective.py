@@ -20,7 +20,7 @@ def tree() -> MemoryController:
 
 
 def put_policy(tree: MemoryController, domain: str, policy_id: str = "base", **spec: object) -> None:
-    body = policy_pb2.PolicySpec(**spec)  # type: ignore[arg-type]
+    body = policy_pb2.PolicySpec(**spec)
     tree.submit(lambda p: write_policy(p, domain, policy_id, body, principal="user:a"))
 
 
@@ -29,7 +29,7 @@ def delete_policy(tree: MemoryController, domain: str) -> None:
 
 
 def declare(tree: MemoryController, **desired: object) -> None:
-    body = node_pb2.DesiredState(**desired)  # type: ignore[arg-type]
+    body = node_pb2.DesiredState(**desired)
     tree.submit(lambda p: p.write("edge-a1", NODE, DESIRED_STATE, body, principal="user:a"))
 
 

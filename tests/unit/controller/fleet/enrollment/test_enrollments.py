@@ -137,9 +137,7 @@ def test_unbound_token_cannot_claim_a_node_of_a_subdomain(zone: Zone) -> None:
     home = records_pb2.Placement(domain="region-a", epoch=1)
     seen = node_pb2.ActualState()
     for aspect, body in ((PLACEMENT, home), (ACTUAL_STATE, seen)):
-        region.submit(
-            lambda p, a=aspect, b=body: p.write("region-a", "nodes/n1", a, b, principal="node:n1")  # type: ignore[misc]
-        )
+        region.submit(lambda p, a=aspect, b=body: p.write("region-a", "nodes/n1", a, b, principal="node:n1"))
     zone.controller.receive_from(region)
     assert zone.rejection_reason(zone.token("t1")) == "ENROLLMENT_NAME_TAKEN"
     assert zone.comes(zone.token("t2"), node="n2").stage is EnrollmentStage.ISSUED

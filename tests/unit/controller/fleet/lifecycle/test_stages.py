@@ -80,7 +80,7 @@ def test_unrecognized_states_default_to_their_phase() -> None:
     assert get_lifecycle_stage(None) is LifecycleStage.PROVISIONING
     unheard = lifecycle_pb2.LifecycleState(phase=lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE, state="AUTONOMOUS_BUFFERING")
     assert get_lifecycle_stage(unheard) is LifecycleStage.ACTIVE
-    newer = lifecycle_pb2.LifecycleState(phase=99)  # type: ignore[arg-type]
+    newer = lifecycle_pb2.LifecycleState(phase=99)
     assert get_lifecycle_stage(newer) is LifecycleStage.QUARANTINED
 
 

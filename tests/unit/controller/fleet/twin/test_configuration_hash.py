@@ -10,7 +10,7 @@ from souverix.trust.canonical_json import MAX_DEPTH
 
 def struct(document: dict[str, object]) -> Struct:
     made = Struct()
-    made.update(document)  # type: ignore[arg-type]
+    made.update(document)
     return made
 
 

@@ -87,7 +87,7 @@ def record_first_sync(writer: MemoryController, hop: Hop) -> None:
 
 
 def record(writer: MemoryController, hop: Hop, state: int, *, heard_ms: int, decided_ms: int) -> None:
-    link = records_pb2.PeerLink(state=state)  # type: ignore[arg-type]
+    link = records_pb2.PeerLink(state=state)
     link.last_heard_time.FromMilliseconds(heard_ms)
     link.time.FromMilliseconds(decided_ms)
     writer.submit(lambda p: p.write(*get_link_key(hop), link, principal=f"controller:{writer.name}"))
@@ -285,7 +285,7 @@ def test_replica_disconnected_from_its_log_reports_no_domain_as_current(levels: 
     region, cut_ms = levels.region, levels.region.now_ms - MINUTE_MS
     old = Freshness(region.state, "region-a", region.now_ms, log_age_ms=MINUTE_MS, is_log_stale=True)
     assert old.as_of_ms("region-a") == old.known_ms == cut_ms
-    assert old.find_oldest_as_of_time(["region-a"]).ToMilliseconds() == cut_ms  # type: ignore[union-attr]
+    assert old.find_oldest_as_of_time(["region-a"]).ToMilliseconds() == cut_ms
     assert old.unreachable_domains(["region-a", "edge-a1"]) == {"region-a": cut_ms, "edge-a1": cut_ms}
     assert old.is_reachable("edge-a1") is False
     lagging = Freshness(region.state, "region-a", region.now_ms, log_age_ms=900)

@@ -42,7 +42,7 @@ def test_numeric_and_string_limits(
 
 def test_date_is_within_its_limit_until_a_deadline() -> None:
     def ms(*date: int) -> int:
-        return int(datetime(*date, tzinfo=UTC).timestamp() * 1000)  # type: ignore[misc, arg-type]
+        return int(datetime(*date, tzinfo=UTC).timestamp() * 1000)
 
     ahead, recent = limit(min_time_left=10 * DAY), limit(max_age=DAY / 2)
     assert (format_limit(ahead), format_limit(recent)) == ("at least 10d in the future", "at most 12h old")

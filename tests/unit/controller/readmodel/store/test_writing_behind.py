@@ -44,7 +44,7 @@ async def test_write_to_a_cold_subject_survives_eviction_of_others(opened: Store
 
     def write_all(proposal: object) -> None:
         for number in range(20):
-            proposal.write(  # type: ignore[attr-defined]
+            proposal.write(
                 ROOT, f"nodes/n{number}", NODE_SPEC, node_pb2.NodeSpec(display_name="changed"), principal="a"
             )
 
