@@ -78,24 +78,32 @@ def record_fleet(fleet: Fleet, archive: Path) -> None:
 def load_fleet(fleet: Fleet, archive: Path) -> RecordedFleet:
     """Unpacks an archive into an empty fleet. Changes only the paths and addresses in settings files."""
     fleet.clock.set_wall_clock(ahead_s=_RECORDING_TIME_S + _DOWNTIME_S - time.time())
+    unpack(archive, fleet.directory)
+    island = Controller(fleet, "island", fleet.root)
+    island.admin = "island-admin"
+    fleet.partition(island)
+    old_locations: list[str] = json.loads((fleet.directory / _LOCATIONS_FILE).read_text())
+    relocate_settings(fleet.directory, dict(zip(old_locations, _list_locations(fleet, island), strict=True)))
+    return RecordedFleet(fleet, island, Host("n1", fleet.directory / "n1", serve_agent, fleet.root))
+
+
+def unpack(archive: Path, directory: Path) -> None:
+    """Unpacks an archive with its file modes, but without its owners and times."""
     with tarfile.open(archive) as tar:
         for member in tar:
-            path = fleet.directory / member.name
+            path = directory / member.name
             if content := tar.extractfile(member):
                 path.write_bytes(content.read())
             else:
                 path.mkdir(exist_ok=True)
             path.chmod(member.mode)
 
-    island = Controller(fleet, "island", fleet.root)
-    island.admin = "island-admin"
-    fleet.partition(island)
-    old_locations: list[str] = json.loads((fleet.directory / _LOCATIONS_FILE).read_text())
-    new_locations = dict(zip(old_locations, _list_locations(fleet, island), strict=True))
-    pattern = re.compile("|".join(map(re.escape, old_locations)))
-    for file in fleet.directory.rglob("*.toml"):
+
+def relocate_settings(directory: Path, new_locations: dict[str, str]) -> None:
+    """Replaces recorded paths and addresses in all settings files."""
+    pattern = re.compile("|".join(map(re.escape, new_locations)))
+    for file in directory.rglob("*.toml"):
         file.write_text(pattern.sub(lambda match: new_locations[match[0]], file.read_text()))
-    return RecordedFleet(fleet, island, Host("n1", fleet.directory / "n1", serve_agent, fleet.root))
 
 
 def _list_locations(fleet: Fleet, island: Controller) -> list[str]:
