@@ -1,4 +1,4 @@
-"""Migrates a state directory from format 4 to format 5. They differ only in the command ledger.
+"""Migrates a state directory from format 4 to format 5. They differ only in how they record commands.
 
 Invariant: no command that format 4 has recorded starts afterwards. The ledger of format 4 was also a queue, so each
 unfinished command gets the outcome that its entry proves:
@@ -23,6 +23,7 @@ from typing import Any
 
 from souverix.agent.v1 import action_pb2, nodelink_pb2
 from souverix.command_reasons import NO_RECORD, NOT_STARTED
+from souverix.files import write_durably
 from souverix.node.clock import timestamp
 from souverix.node.storage.state_format import STATE_FORMAT
 from souverix.v1 import command_pb2
@@ -59,6 +60,9 @@ def migrate_state_dir(path: Path, ledger_schema: str) -> None:
 
     `ledger_schema` is the SQL script that creates the ledger of format 5.
     """
+    # An unlocked file tells the updater service that no command waits for its target any more.
+    for directory in path.glob("components/*/"):
+        write_durably(directory / "restart.lock", b"", private=True)
     if _has_unfinished_update(path):
         _rewrite_ledger(path, _SHARED_LEDGER_SCHEMA)
     else:

@@ -29,3 +29,8 @@ def check_state_format(path: Path) -> int:
         raise StateDirUnusable(
             f"cannot use state directory {path}: {error.strerror}; choose another with --state-dir"
         ) from error
+
+
+def needs_migration(path: Path) -> bool:
+    """Returns whether the state directory at `path` has an earlier format. Raises StateDirUnusable."""
+    return check_state_format(path) != STATE_FORMAT.version

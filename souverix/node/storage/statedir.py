@@ -28,7 +28,7 @@ from souverix.formats.data_directory import FORMAT_FILE
 from souverix.node.clock import wait_for_any
 from souverix.node.errors import DiskUnwritable, StateDirUnusable, StateUnavailable
 from souverix.node.logs import EventLog
-from souverix.node.storage.state_format import STATE_FORMAT, check_state_format
+from souverix.node.storage.state_format import STATE_FORMAT, check_state_format, needs_migration
 
 # Imported lazily, because few directories need it.
 lazy from souverix.node.storage.migration import migrate_state_dir
@@ -239,7 +239,7 @@ class StateDir:
     def open(cls, path: Path) -> StateDir:
         """Opens and locks `path`, creating or migrating it if necessary. Raises StateDirUnusable, DiskUnwritable."""
         # Root would leave files that the agent cannot read, and would follow links that the agent has planted.
-        if _needs_migration(path) and os.geteuid() == 0 and (path / FORMAT_FILE).lstat().st_uid != 0:
+        if needs_migration(path) and os.geteuid() == 0 and (path / FORMAT_FILE).lstat().st_uid != 0:
             raise StateDirUnusable(f"{path} needs a migration, which root must not run; start the agent as its owner")
         try:
             make_private_directory(path)
@@ -283,13 +283,9 @@ class StateDir:
         os.close(self._lock_fd)
 
 
-def _needs_migration(path: Path) -> bool:
-    return check_state_format(path) != STATE_FORMAT.version
-
-
 def _migrate_if_needed(path: Path) -> None:
     try:
-        if _needs_migration(path):
+        if needs_migration(path):
             migrate_state_dir(path, _LEDGER_SCHEMA)
     except (sqlite3.Error, OSError) as error:
         raise_if_disk_error(path, error)

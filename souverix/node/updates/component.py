@@ -26,6 +26,7 @@ from types import MappingProxyType
 
 from souverix.node.logs import EventLog
 from souverix.node.storage.agent_files import AgentFiles
+from souverix.node.storage.state_format import needs_migration
 from souverix.node.updates.comparison import (
     advance_update,
     describe_difference,
@@ -300,7 +301,7 @@ class Component:
 
     def _stage(self, update: Update, group: UpdateGroup) -> float:
         """Stages an update, and moves on to APPLYING once its group and the before-change hooks allow it."""
-        self._withdraw_abandoned_restart()
+        self._withdraw_abandoned_command()
         target = self._target or update.target
         is_replaced = target.key != update.target.key or target.attempt not in ("", update.target.attempt)
         if failed_update := group.find_member_failure():
@@ -327,21 +328,26 @@ class Component:
             if reason := self.run_before_change_hook() or group.run_before_change_hooks():
                 return self._postpone(update, reason, TEMPFAIL_RETRY_S, MAX_TEMPFAIL_S)
             # The update may have been withdrawn while the hooks ran.
-            if self._reload_target() or self._withdraw_abandoned_restart():
+            if self._reload_target() or self._withdraw_abandoned_command():
                 return 0.0
         # Exclude waiting time, because the controller uses update durations to estimate future updates.
         start_us = self._wall_us() if update.reason else update.start_us
         return self._advance_state(replace(update, reason="", start_us=start_us), StateOutcome.DONE)
 
-    def _withdraw_abandoned_restart(self) -> bool:
-        """Drops the target if it is a restart for which the agent no longer waits. Returns whether it did."""
-        if self._target is None or not self._target.is_restart:
+    def _withdraw_abandoned_command(self) -> bool:
+        """Drops the target of a command for which the agent no longer waits. Returns whether it did."""
+        if self._target is None or not self._target.command:
             return False
+        # The commands of state format 4 have no lock file until the agent's migration creates it.
+        is_migrated = not needs_migration(self._agent_files.state_dir)
         try:
             with self._agent_files.open(RESTART_LOCK_FILE) as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError, FileNotFoundError:
+        except BlockingIOError:
             return False
+        except FileNotFoundError:
+            if is_migrated:
+                return False
         self._target = self._target.persistent or Target()
         return True
 

@@ -159,13 +159,13 @@ class Commands:
 
         Call once, before `run`. Raises StateUnavailable.
         """
-        # No command waits for these changes any more, so they would start unobserved.
-        self._components.withdraw_command(_STOPPED_BEFORE_CHANGE.error_message)
         for entry in self.ledger.list_entries(EntryState.RUNNING):
-            result, component = _AGENT_STOPPED, entry.component
-            # The updater service may have started the restart just before the agent stopped.
-            if component and await self._components.confirm_restart_withdrawn(component, str(entry.receive_us)):
-                result = _STOPPED_BEFORE_CHANGE
+            result = _AGENT_STOPPED
+            if entry.component:
+                # The updater service may have started the restart just before the agent stopped.
+                self._components.withdraw_command(_STOPPED_BEFORE_CHANGE.error_message)
+                if await self._components.confirm_restart_withdrawn(entry.component, str(entry.receive_us)):
+                    result = _STOPPED_BEFORE_CHANGE
             self.ledger.interrupt(entry, self._complete(entry.command_id, result))
             self._log.warning("command_interrupted", command=entry.command_id, is_repeatable=entry.is_repeatable)
 
