@@ -9,6 +9,7 @@ from controller.fleet.skew.unknown_data import list_unknown_features
 from federation.events.aspects import (
     ACTUAL_STATE,
     AGENT_KEY,
+    DESIRED_STATE,
     ENROLLMENT,
     EXISTENCE,
     INVENTORY,
@@ -47,7 +48,7 @@ MAY_NEED_REVIEW = 64
 #: The node has been deleted, and its last inventory refers to blobs.
 HAD_BLOBS = 128
 
-#: The subject has a field, enum value or event type from a later release.
+#: The subject has a field, enum value or event type from a later release, or an override that names a policy.
 HAS_UNKNOWN_DATA = 256
 
 #: The node has one of `MACHINE_ASPECTS`.
@@ -63,7 +64,9 @@ MACHINE_ASPECTS = (AGENT_KEY, LINK_STATE, TPM_BINDING)
 
 def compute_flags(domain: str, aspects: Aspects) -> int:
     """Computes a subject's flags. The subject must have no concurrent values."""
-    flags = HAS_UNKNOWN_DATA if list_unknown_features(aspects) else 0
+    override = aspects.get(DESIRED_STATE)
+    names_policy = override and override[0].unchecked_body().policy
+    flags = HAS_UNKNOWN_DATA if names_policy or list_unknown_features(aspects) else 0
     if enrollment := aspects.get(ENROLLMENT):
         record = enrollment[0].body_as(ENROLLMENT)
         has_new_keys = record.tpm.case in (tpm_pb2.TPM_CASE_CLEARED, tpm_pb2.TPM_CASE_REINSTALLED)

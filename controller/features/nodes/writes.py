@@ -32,7 +32,7 @@ from controller.rpc.restricted_data import redact_restricted_data
 from controller.rpc.services import ServicePart
 from controller.rpc.writes import generate_id, write
 from federation.errors import InvalidField, InvalidWrite, WrongState
-from federation.events.aspects import DRIFT_WAIVER, EXISTENCE, NODE_SPEC
+from federation.events.aspects import DESIRED_STATE, DRIFT_WAIVER, EXISTENCE, NODE_SPEC
 from federation.writes.placement import common_ancestor
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import drift_pb2, node_pb2
@@ -203,10 +203,6 @@ def prepare_update(replica: Replica, request: node_pb2.UpdateNodeRequest, caller
                 "update_mask",
                 "includes the read-only field 'desired_state.target_version'; update desired_state.components instead",
             )
-        if "policy" in desired_mask.paths:
-            raise InvalidField(
-                "update_mask", "includes the read-only field 'desired_state.policy'; update spec.tags instead"
-            )
         check_desired_state(desired_state)
 
     def decide(context: WriteContext, location: LocatedNode) -> None:
@@ -217,6 +213,12 @@ def prepare_update(replica: Replica, request: node_pb2.UpdateNodeRequest, caller
             check_node_spec(spec)
             context.write(domain, subject, NODE_SPEC, spec)
         if desired_mask is not None:
+            # A stored policy name can be cleared; see `removed_features.py`.
+            override = DESIRED_STATE.read(context.proposal, domain, subject) or node_pb2.DesiredState()
+            if "policy" in desired_mask.paths and not override.policy:
+                raise InvalidField(
+                    "update_mask", "includes the read-only field 'desired_state.policy'; update spec.tags instead"
+                )
             draft_desired_state(context, domain, subject, desired_state, desired_mask)
 
     return prepare_change(replica, request, caller, decide)

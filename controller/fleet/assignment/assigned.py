@@ -73,6 +73,7 @@ from controller.fleet.domain_rules import path_to
 from controller.fleet.drift_waivers import CONFIGURATION_FIELD, UPDATER_FIELD, VERSION_FIELD
 from controller.fleet.revisions.decisions import RolloutId
 from controller.fleet.revisions.history import Revision, histories_on_path, parse_generation, read_revision
+from controller.fleet.skew.removed_features import explain_named_policy
 from controller.fleet.state_view import StateView, committed_state
 from controller.fleet.supply.applications import find_application_blocker
 from controller.fleet.supply.installed import ContentMatch, compare_content, to_installed_component
@@ -481,7 +482,8 @@ class AssignedNode:
 
     def _describe_wait(self) -> str:
         """Describes why the node's assignment is not up to date yet, or returns an empty string."""
-        return self._describe_replication_wait() or (_AWAITS_PINS if self.awaits_pins else "")
+        wait = self._describe_replication_wait() or (_AWAITS_PINS if self.awaits_pins else "")
+        return wait or explain_named_policy(self.current_declaration.override)
 
     def _describe_replication_wait(self) -> str:
         """Describes the data that has yet to be replicated for this node, or returns an empty string."""

@@ -14,12 +14,14 @@ from typing import Final
 
 from controller.fleet.commands.messages import CommandForNodes
 from controller.fleet.revocation.issuers import is_revoked
+from controller.fleet.skew.removed_features import explain_removed_action
 from controller.fleet.state_view import StateView
 from federation.events.aspects import AGENT_KEY
 
 #: The reason codes of rejected deliveries.
 ISSUER_REVOKED: Final = "ISSUER_REVOKED"
 AGENT_KEY_REPLACED: Final = "AGENT_KEY_REPLACED"
+ACTION_REMOVED: Final = "ACTION_REMOVED"
 
 
 def read_key_resets(
@@ -49,6 +51,8 @@ class Rejections:
 
     def find(self, command: CommandForNodes, node: str) -> str:
         """Returns why a command must no longer be sent to a node, or an empty string."""
+        if not command.is_supported and explain_removed_action(command.action):
+            return ACTION_REMOVED
         record = (command.domain, command.command_id)
         if record not in self._is_revoked:
             self._is_revoked[record] = is_revoked(self._state_view, command.issuer_certificate)

@@ -8,6 +8,7 @@ from controller.fleet.revisions.decisions import JOB_UID_PREFIX, DecisionLog, Ro
 from controller.fleet.revisions.sites import find_site, read_clearance_ms
 from controller.fleet.revocation.issuers import is_revoked
 from controller.fleet.rollouts.exceptions import Restrictions, get_restrictions
+from controller.fleet.skew.removed_features import explain_removed_action
 from controller.fleet.state_view import StateView, exists, get_authority_table
 from federation.events.aspects import EXISTENCE, JOB
 from federation.events.features import is_understood
@@ -106,10 +107,10 @@ def why_unapproved(job: Job) -> str:
 def get_job_restrictions(state_view: StateView, job: Job, domain: str, now_ms: int) -> Restrictions:
     """Returns the constraints, freezes, missing approvals and revocations that block a job in a domain at `now_ms`."""
     restrictions = get_restrictions(state_view, domain, job.name, now_ms)
-    # An unknown field could narrow the job to fewer nodes.
-    reason = (
-        (why_revoked(job) or why_unapproved(job)) if is_understood(job.spec) else "the job needs a newer controller"
-    )
+    if is_understood(job.spec):
+        reason = why_revoked(job) or why_unapproved(job)
+    else:  # An unknown field could narrow the job to fewer nodes.
+        reason = explain_removed_action(job.spec.action) or "the job needs a newer controller"
     if reason:
         restrictions.levels.append(ConstraintLevel(job.name, node_pb2.Constraints(), blocker=reason))
     return restrictions

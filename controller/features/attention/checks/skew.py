@@ -9,10 +9,11 @@ from controller.fleet.audit.names import audit_resource_name
 from controller.fleet.node_flags import HAS_UNKNOWN_DATA, may_have_flags
 from controller.fleet.revisions.history import get_policy_for_key, read_policy_history
 from controller.fleet.skew.builds import read_build
+from controller.fleet.skew.removed_features import explain_named_policy, explain_removed_action
 from controller.fleet.skew.unknown_data import DIRECTIVE_ASPECTS, list_unknown_features
-from controller.fleet.state_view import StateView, committed_state, get_authority_table, summarize_names
+from controller.fleet.state_view import StateView, committed_state, exists, get_authority_table, summarize_names
 from controller.fleet.twin.domain import is_known_domain
-from federation.events.aspects import CONTROLLER_BUILD
+from federation.events.aspects import CONTROLLER_BUILD, DESIRED_STATE, JOB, PLACEMENT
 from federation.state.applied import AppliedCommit, Topic, listens_to
 from souverix.formatting import format_build
 from souverix.v1 import attention_pb2
@@ -33,8 +34,8 @@ VERSION_SKEW = AttentionKind(
 UNSUPPORTED_DATA = AttentionKind(
     attention_pb2.ATTENTION_KIND_UNSUPPORTED_DATA,
     weight=20,
-    title="{id} needs a newer controller",
-    group_title="{count} resources in {domain} need a newer controller",
+    title="{id} has data that this controller does not support",
+    group_title="{count} resources in {domain} have data that this controller does not support",
     group_next_step="get attention --kind unsupported-data --domain {domain}",
     has_start_time=False,
     from_log=False,
@@ -80,7 +81,10 @@ class VersionSkewTracker(Tracker):
 
 
 class UnsupportedDataTracker(Tracker):
-    """Finds the subjects with unknown fields, enum values or event types. A source is "{domain}/{subject}"."""
+    """Finds the subjects with unknown fields, enum values or event types, or with a removed feature.
+
+    A source is "{domain}/{subject}".
+    """
 
     def __init__(self, state_view: StateView) -> None:
         super().__init__(state_view)
@@ -104,11 +108,13 @@ class UnsupportedDataTracker(Tracker):
             yield from (f"{domain}/{subject}" for subject in state.table.list_marked(domain, HAS_UNKNOWN_DATA))
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
-        """Reports a subject's unknown features."""
+        """Reports a subject's removed or unknown features."""
         state = committed_state(self.state_view)
         domain, _, subject = source.partition("/")
         if not may_have_flags(state, domain, subject, HAS_UNKNOWN_DATA):
             return CheckResult()
+        if removed_feature := _check_removed_feature(state, domain, subject, context.now_ms):
+            return CheckResult((removed_feature,))
         names = list_unknown_features(state.table.peek(domain, subject))
         if not names:
             return CheckResult()
@@ -135,3 +141,18 @@ class UnsupportedDataTracker(Tracker):
             about=subject,
         )
         return CheckResult((condition,))
+
+
+def _check_removed_feature(state_view: StateView, domain: str, subject: str, now_ms: int) -> Condition | None:
+    """Reports a node or job that uses a removed feature. A moved node's old override stays in its former domain."""
+    collection, _, resource_id = subject.partition("/")
+    message = next_step = ""
+    if collection == "nodes" and (override := DESIRED_STATE.read(state_view, domain, subject)):
+        placement = PLACEMENT.read(state_view, domain, subject)
+        if placement is not None and placement.domain == domain:
+            message, next_step = explain_named_policy(override), f"souverixctl edit node {resource_id}"
+    elif collection == "jobs" and (job := JOB.read(state_view, domain, subject)):
+        message, next_step = explain_removed_action(job.action), f"souverixctl delete job {domain}/{resource_id}"
+    if not (message and exists(state_view, domain, subject)):
+        return None
+    return Condition(UNSUPPORTED_DATA, domain, subject, Severity.HIGH, now_ms, message, next_step)
