@@ -5,6 +5,7 @@ The archives contain private keys, which protect nothing but these files.
 
 import hashlib
 import json
+import os
 import re
 import tarfile
 from collections.abc import Iterator
@@ -64,14 +65,14 @@ class Recording:
             tar.add(self.directory, ".", filter=_without_owner)
 
     def unpack(self, archive: Path) -> None:
-        """Unpacks an archive. Changes only the absolute paths in text files and symlinks."""
+        """Unpacks an archive. Changes only the absolute paths and the file owners in text files and symlinks."""
         with tarfile.open(archive) as tar:
             old_locations = json.load(tar.extractfile(f"./{_LOCATIONS_FILE}"))
             new_locations = dict(zip(old_locations, self._list_locations(), strict=True))
             pattern = re.compile("|".join(map(re.escape, old_locations)))
 
             def relocate(text: str) -> str:
-                return pattern.sub(lambda match: new_locations[match[0]], text)
+                return replace_owner(pattern.sub(lambda match: new_locations[match[0]], text))
 
             for member in tar:
                 path = self / member.name
@@ -89,6 +90,11 @@ class Recording:
         # Recorded symlinks lead to a tmpfs directory that is named after the state directory.
         secrets = self.tmpfs / hashlib.sha256(bytes(self / "nodes/tpm/state")).hexdigest()[:16]
         return [str(path) for path in (self.directory, secrets, self.tmpfs)]
+
+
+def replace_owner(text: str) -> str:
+    """Makes the current user the owner of the files that a JSON record describes, as unpacking does on disk."""
+    return re.sub(r'"uid": \d+, "gid": \d+', f'"uid": {os.geteuid()}, "gid": {os.getegid()}', text)
 
 
 def find_differences(recorded: Any, current: Any, path: str = "") -> Iterator[str]:

@@ -113,6 +113,7 @@ def test_interrupted_update_rolls_back_with_secrets_from_the_tpm(
     assert is_signed_by_tls_key(credentials.leaf.public_key(), b"hello", sign_with_tls_key(keys.tls, b"hello"))
 
     TpmSecrets(node.state_dir, str(recording.tmpfs), keys.secrets).prepare(is_needed=True)
+    tpm_node.replace_owner_in_journal(node)
     with node.run_service():
         update = node.wait_for_result("vault")
 

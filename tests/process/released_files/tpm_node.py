@@ -3,6 +3,7 @@
 Its component `vault` has a secret in its configuration files. The service is killed while it applies the broken 2.0.
 """
 
+import json
 import shutil
 from pathlib import Path
 
@@ -17,7 +18,7 @@ from souverix.trust.files import read_roots, write_identity, write_roots
 from souverix.trust.secret_values import compute_secret_id, encrypt_secret
 from tests.process.released_files.hsm import souverixctl
 from tests.process.released_files.node import TEMPLATES, Node, configure, write_release
-from tests.process.released_files.recording import Recording
+from tests.process.released_files.recording import Recording, replace_owner
 from tools.lab.swtpm import Swtpm
 
 NAME = "tpm"
@@ -60,6 +61,18 @@ def record(recording: Recording) -> None:
 
 def read_values(recording: Recording) -> dict[str, object]:
     return Node(recording, NAME).read_values()
+
+
+def replace_owner_in_journal(node: Node) -> None:
+    """Applies `replace_owner` to the encrypted parts of the journal. The TPM must have unwrapped the local keys."""
+    file = node.state_dir / "components/vault/generations/journal.json"
+    text = file.read_text()
+    journal = json.loads(text)
+    for generation in (journal["current"], journal["staged"], *journal["earlier"]):
+        if isinstance(generation, str):
+            plaintext = replace_owner(json.dumps(node.secrets.decrypt_local(generation)))
+            text = text.replace(generation, node.secrets.encrypt_local(json.loads(plaintext)))
+    file.write_text(text)
 
 
 def _enroll(recording: Recording, directory: Path, keys: NodeKeys) -> None:
