@@ -142,6 +142,15 @@ class Cluster:
         server = ",".join(proxy.endpoint for proxy in self.links[f"agent/{node}"])
         federation.start_agent(domain, node, f"--config={config}", server=server, module=self._agent_module)
 
+    @contextmanager
+    def partitioned(self, link: str) -> Iterator[None]:
+        """Resets the connections of a link, and rejects new ones until the block ends."""
+        with ExitStack() as undo:
+            for proxy in self.links[link]:
+                proxy.cut()
+                undo.callback(proxy.heal)
+            yield
+
     def client(self, replica: str) -> Client:
         """Returns an administrator's client for reading from one replica. It does not retry."""
         domain, number = ALL_REPLICAS[replica]
@@ -154,7 +163,7 @@ class Cluster:
             return client.call(request)
 
     def ctl(self, domain: str, *arguments: str, timeout_s: int = 60) -> None:
-        """Runs the `souverixctl` of the domain's first replica as an administrator. Raises `AssertionError` if it fails."""
+        """Runs `souverixctl` as an administrator, in the first replica's build. Raises `AssertionError` if it fails."""
         context = self.federation.context(domain)
         options = (f"--server={context.server}", f"--tls={context.tls}", f"--timeout={timeout_s}s")
         build = self.federation.build_of(f"{domain}/r1")

@@ -1,6 +1,5 @@
 """Creates conflicts between the region and the zone, and resolves them at the end of a chaos run."""
 
-from contextlib import ExitStack
 from functools import partial
 
 from souverix.v1.conflict_pb2 import ListConflictsRequest, RestoreConflictValueRequest
@@ -17,10 +16,7 @@ def create_conflict(cluster: Cluster, history: History, retry: Retry) -> None:
         request_id=f"{key}-creation", policy_id=key, domain=ZONE, spec={"tags": ["unused"]}, durable_at=ROOT
     )
     retry(partial(cluster.call, ZONE, create))
-    with ExitStack() as undo:
-        for proxy in cluster.links[ZONE]:
-            proxy.cut()
-            undo.callback(proxy.heal)
+    with cluster.partitioned(ZONE):
         for domain, durable_at in ((ZONE, ""), (REGION, ROOT)):
             policy = {"name": f"domains/{ZONE}/policies/{key}", "spec": {"version": domain, "tags": ["unused"]}}
             update = UpdatePolicyRequest(request_id=f"{key}-{domain}", policy=policy, durable_at=durable_at)
