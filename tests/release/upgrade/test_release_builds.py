@@ -1,9 +1,10 @@
 """An earlier release is built once, and its programs run none of the current code."""
 
+import fcntl
 import subprocess
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,7 +14,7 @@ from tools.lab import federation as local_federation
 from tools.lab.builds import CURRENT_BUILD, RELEASES, REPOSITORY, BuildError, build_release
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
-from tools.lab.waiting import eventually
+from tools.lab.waiting import eventually, wait_until
 
 ROOT = DomainPlan("global", kind="global", level="global", log="sqlite")
 
@@ -79,13 +80,14 @@ def test_interrupted_build_is_repeated_once_by_concurrent_callers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leftover, installed = tmp_path / "0.1.0" / "leftover", []
+    flock = Mock(wraps=fcntl.flock)
 
     def interrupt(*_: object) -> None:
         leftover.touch()
         raise KeyboardInterrupt
 
     def install(build: builds.Build, *_: object) -> None:
-        time.sleep(1)  # Lets the other callers arrive.
+        wait_until(lambda: flock.call_count == 3, "the other callers wait for the lock")
         installed.append(build)
 
     monkeypatch.setattr(builds, "_install", interrupt)
@@ -93,6 +95,7 @@ def test_interrupted_build_is_repeated_once_by_concurrent_callers(
         build_release("0.1.0", tmp_path)
 
     monkeypatch.setattr(builds, "_install", install)
+    monkeypatch.setattr(fcntl, "flock", flock)
     with ThreadPoolExecutor(3) as pool:
         results = list(pool.map(build_release, ["0.1.0"] * 3, [tmp_path] * 3))
 
