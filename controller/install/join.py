@@ -41,6 +41,8 @@ from souverix.trust.files import write_file
 from souverix.trust.identity import check_identity_name
 from souverix.trust.keys import TlsKey
 from souverix.v1 import enrollment_pb2
+from souverix.v1.build_pb2 import Build
+from souverix.version import FEATURE_LEVEL, VERSION
 
 
 def _parse_addresses(context: object, parameter: object, values: Sequence[str]) -> tuple[str, ...]:
@@ -148,7 +150,10 @@ def join_command(
             with as_service_user():
                 csr = new_csr(key)
             request = join_pb2.JoinControllerRequest(
-                token=join_token.secret, request=csr, signing_key=signer.public_key
+                token=join_token.secret,
+                request=csr,
+                signing_key=signer.public_key,
+                build=Build(version=VERSION, feature_level=FEATURE_LEVEL),
             )
             if request_out is not None:
                 write_file(request_out, format_request_file(join_token, request).encode(), private=True)

@@ -96,7 +96,6 @@ def list_levels(at: Controller) -> list[int]:
 
 def test_bundles_carry_versions_and_excessive_skew_is_reported(fleet: Fleet) -> None:
     root, island = fleet.root, fleet.add_air_gapped_controller("island")
-    assert list_levels(root) == [FEATURE_LEVEL, 0]
     root.send_bundle(island)
     island.admin = root.admin
     island.send_bundle(root)
@@ -113,6 +112,35 @@ def test_bundles_carry_versions_and_excessive_skew_is_reported(fleet: Fleet) -> 
 
     restart_at_level(fleet, too_high - 1, root)
     assert not root.attention("VERSION_SKEW")
+
+
+def test_a_site_that_never_sends_a_bundle_has_the_level_with_which_it_joined(
+    fleet: Fleet, assign_next_level: Callable[[str], None]
+) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("controller.install.join.FEATURE_LEVEL", NEXT_LEVEL)
+        island = fleet.add_air_gapped_controller("island")
+    restart_at_level(fleet, NEXT_LEVEL, fleet.root)
+    assign_next_level("ROLE_AUDITOR")
+
+    fleet.root.ctl(BIND_AUDITOR.format("global"))
+
+    # The site's own record replaces that of the join, even if it names a lower level.
+    fleet.root.send_bundle(island)
+    island.send_bundle(fleet.root)
+    assert list_levels(fleet.root) == [NEXT_LEVEL, FEATURE_LEVEL]
+
+
+def test_a_controller_whose_parent_recorded_no_level_lags(
+    fleet: Fleet, assign_next_level: Callable[[str], None]
+) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("controller.features.enrollment.children.record_joined_build", lambda *_, **__: None)
+        island = fleet.add_air_gapped_controller("island")
+    restart_at_level(fleet, NEXT_LEVEL, fleet.root)
+    assign_next_level("ROLE_AUDITOR")
+
+    assert f"would reach {island.id} (version unknown)" in get_rejection(fleet.root, BIND_AUDITOR.format("global"))
 
 
 def test_a_controller_publishes_the_level_of_its_oldest_replica(fleet: Fleet) -> None:
@@ -139,14 +167,14 @@ def test_a_write_is_rejected_while_one_of_its_recipients_lags(
 
     assert (
         f"uses Role.ROLE_AUDITOR, which requires feature level {NEXT_LEVEL}, but would reach "
-        f"{island.id} (version unknown), {zone.id} ({VERSION}, level {FEATURE_LEVEL})"
+        f"{island.id} ({VERSION}, level {FEATURE_LEVEL}), {zone.id} ({VERSION}, level {FEATURE_LEVEL})"
     ) in get_rejection(root, BIND_AUDITOR.format("global"))
 
     restart_at_level(fleet, NEXT_LEVEL, zone)
     root.ctl(BIND_AUDITOR.format("zone"))
 
     restart_at_level(fleet, FEATURE_LEVEL, zone)
-    assert list_levels(root) == [NEXT_LEVEL, 0, FEATURE_LEVEL]
+    assert list_levels(root) == [NEXT_LEVEL, FEATURE_LEVEL, FEATURE_LEVEL]
     root.ctl("set role-binding zone/audit --member user:bob")
     root.ctl("delete role-binding zone/audit")
     assert "VERSION_SKEW" in get_rejection(root, BIND_AUDITOR.format("zone"))

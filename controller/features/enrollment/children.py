@@ -14,6 +14,7 @@ from controller.fleet import recovery
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import CaUnavailable, EnrollmentRejected
+from controller.fleet.skew.builds import FIRST_BUILD, record_joined_build
 from controller.fleet.state_view import StateView, get_resource_name
 from controller.fleet.trust import read_domain_trust
 from controller.pki.issuing import Issuer
@@ -94,6 +95,8 @@ class ChildJoinHandler:
                 self._require_active_child(record, request.signing_key)
             else:
                 self._use_token(proposal, token, record, key, request.signing_key, source)
+                build = request.build if request.HasField("build") else FIRST_BUILD
+                record_joined_build(proposal, spec.name, build, principal=f"token:{token.id}")
             if replacement is not None:
                 subject = f"controllers/{get_controller_id_for_domain(spec.name)}"
                 key_grant = KEY_GRANT.require(proposal, spec.name, subject)
