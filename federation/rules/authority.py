@@ -127,7 +127,7 @@ class AuthorityTable:
             self._represented_domains[representative] |= {domain}
         if record.controller in self._domain_by_controller:
             self._domain_by_controller.clear()
-        elif self._domain_by_controller:
+        elif self._domain_by_controller and record.controller:
             self._domain_by_controller[record.controller] = domain
         if self._children:
             self._children[parent] = sorted([*self.list_children(parent), domain])
@@ -297,7 +297,9 @@ class AuthorityTable:
         """Returns the domain that a controller serves, or None if the controller is unknown."""
         if not self._domain_by_controller:
             records = [*self.records.values(), *self.retired.values()]
-            self._domain_by_controller = {record.controller: record.domain for record in reversed(records)}
+            self._domain_by_controller = {
+                record.controller: record.domain for record in reversed(records) if record.controller
+            }
         return self._domain_by_controller.get(controller)
 
     def is_master_of_record(self, controller: str, domain: str) -> bool:

@@ -236,6 +236,17 @@ def test_an_audit_export_is_verified_offline(fleet: Fleet, island: Controller, t
     assert "BUNDLE_WRONG_AUDIENCE" in island.ctl("bundle import", export, code=4).err
 
 
+def test_audit_export_works_above_a_domain_without_a_controller(fleet: Fleet, tmp_path: Path) -> None:
+    zone = fleet.add_controller("zone", fleet.add_controller("region", level="regional"))
+    zone.ctl("create domain rack --parent zone")
+    fleet.advance(seconds=3)
+
+    fleet.root.ctl("audit export --out", tmp_path / "audit.svxb")
+
+    root_key = load_config(fleet.root.settings_file).trust.root_public_key
+    fleet.ctl("audit", "verify", "--root-key", root_key, "--file", tmp_path / "audit.svxb")
+
+
 def test_payload_is_exported_in_volumes_until_acknowledged(fleet: Fleet, island: Controller, tmp_path: Path) -> None:
     root, payload = fleet.root, tmp_path / "gateway.bin"
     payload.write_bytes(random.Random(1).randbytes(5 * MIB))
