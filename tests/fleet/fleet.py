@@ -70,7 +70,7 @@ async def serve_agent(settings_file: Path) -> None:
     await run_node(load_settings(settings_file, {}, *AGENT_REQUIRES), settings_file)
 
 
-async def _serve_relay(settings_file: Path) -> None:
+async def serve_relay(settings_file: Path) -> None:
     await run_relay(load_settings(settings_file, {}, *RELAY_REQUIRES))
 
 
@@ -325,7 +325,7 @@ class Fleet:
     def add_relay(self, name: str, controller: Controller | None = None) -> Host:
         """Enrolls a relay at `controller`, or at the root, and starts it."""
         controller = controller or self.root
-        relay = Host(name, self.directory / name, _serve_relay, controller, f"{LOOPBACK}:{next(PORTS)}")
+        relay = Host(name, self.directory / name, serve_relay, controller, f"{LOOPBACK}:{next(PORTS)}")
         relay.directory.mkdir()
         relay.settings_file.touch()
         settings = {

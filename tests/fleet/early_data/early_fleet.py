@@ -10,7 +10,7 @@ import pytest
 from souverix.node.updates.updater import CallResult
 from souverix.v1 import command_pb2
 from tests.fleet.applications import patch_updater_service
-from tests.fleet.fleet import LOOPBACK, Fleet, _serve_relay, serve_agent
+from tests.fleet.fleet import LOOPBACK, Fleet, serve_agent, serve_relay
 from tests.fleet.released_data.archives import relocate_settings, unpack
 from tests.fleet.runtime import Host
 from tests.fleet.sites import Daemon
@@ -34,7 +34,7 @@ class EarlyFleet:
         #: The ID of each command, by the label that `record.py` gives it.
         self.command_ids: dict[str, str] = recording["commands"]
 
-        relay = Host("relay", directory / "relay", _serve_relay, self.root, f"{LOOPBACK}:{next(PORTS)}")
+        relay = Host("relay", directory / "relay", serve_relay, self.root, f"{LOOPBACK}:{next(PORTS)}")
         upstreams = {"named": relay} | dict.fromkeys(("configured", *_DAEMON_NODES), self.root)
         self.hosts = {"relay": relay} | {
             name: Host(name, directory / name, serve_agent, upstream) for name, upstream in upstreams.items()

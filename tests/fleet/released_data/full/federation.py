@@ -18,11 +18,9 @@ import pytest
 
 from controller.features.supply.sboms.store import SbomStore
 from controller.replica.continuity import LAST_SEEN_HEAD_FILE
-from souverix.node.relay.process import run_relay
-from souverix.node.settings import RELAY_REQUIRES, load_settings
 from souverix.version import VERSION
 from tests.fleet.applications import Application, Applications
-from tests.fleet.fleet import Controller, Fleet, Settings, serve_agent
+from tests.fleet.fleet import Controller, Fleet, Settings, serve_agent, serve_relay
 from tests.fleet.released_data.full.archive import MANIFEST_FILE
 from tests.fleet.runtime import Host, simulated_hosts
 from tests.fleet.scripts import Behaviour, SimulatedScripts
@@ -168,7 +166,7 @@ class Federation:
                 self[name].configure({"log.endpoints": [etcd_endpoint]})
         for name, host in manifest["nodes"].items():
             upstream = self.controllers.get(host["upstream"]) or self.nodes[host["upstream"]]
-            serve = _serve_relay if host["address"] else serve_agent
+            serve = serve_relay if host["address"] else serve_agent
             self.nodes[name] = Host(name, self.directory / name, serve, upstream, host["address"])
         for name, host in (manifest["controllers"] | manifest["nodes"]).items():
             if host["is_partitioned"]:
@@ -235,7 +233,3 @@ def _describe(host: Host) -> dict[str, Any]:
         "upstream": host.upstream and host.upstream.directory.name,
         "is_partitioned": host.upstream in host.unreachable,
     }
-
-
-async def _serve_relay(settings_file: Path) -> None:
-    await run_relay(load_settings(settings_file, {}, *RELAY_REQUIRES))
