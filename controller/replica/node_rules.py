@@ -11,6 +11,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 from controller.auth.caller import Caller
 from controller.fleet.assignment.membership import assign_new_node
 from controller.fleet.provenance import describe_manual_deletion
+from controller.fleet.skew.removed_features import explain_named_policy
 from controller.fleet.state_view import StateView, find_node_placement, forwarded_from, is_retired, timestamp
 from controller.fleet.twin.field_masks import apply_update_mask
 from controller.fleet.twin.fields import check_desired_state
@@ -173,7 +174,7 @@ def check_autonomy(context: WriteContext, permissions: Sequence[AutonomyPermissi
 def draft_desired_state(
     context: WriteContext, domain: str, subject: str, change: node_pb2.DesiredState, mask: FieldMask
 ) -> None:
-    """Drafts an update to a node's desired state. Raises `InvalidWrite` if the result is invalid.
+    """Drafts an update to a node's desired state. Raises `InvalidWrite` or `WrongState` if the result is invalid.
 
     Args:
         context: The write that the event belongs to.
@@ -184,6 +185,8 @@ def draft_desired_state(
     """
     current = DESIRED_STATE.read(context.proposal, domain, subject) or node_pb2.DesiredState()
     desired_state = apply_update_mask(mask, current, change)
+    if current.policy and (reason := explain_named_policy(desired_state)):
+        raise WrongState(reason, subject=subject, next_step=f"souverixctl edit node {subject.partition('/')[2]}")
     check_desired_state(desired_state)
     context.write(domain, subject, DESIRED_STATE, desired_state)
 

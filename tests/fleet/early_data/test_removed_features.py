@@ -36,6 +36,15 @@ def test_a_node_that_names_a_policy_keeps_its_configuration(early: EarlyFleet) -
     assert "names the policy special" in item.cause
 
 
+def test_an_edit_that_keeps_the_policy_name_says_how_to_remove_it(early: EarlyFleet) -> None:
+    early.start()
+
+    error = " ".join(early.root.ctl("set desired-state named --config app:site=quay", code=4).err.split())
+
+    assert "names the policy special" in error
+    assert "souverixctl edit node named" in error
+
+
 def test_tags_replace_the_policy_name(early: EarlyFleet) -> None:
     root, node = early.root, early.start("relay", "named")
     [item] = find_items(early, "nodes/named")
