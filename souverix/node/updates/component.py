@@ -24,6 +24,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
 
+from souverix.node.errors import StateDirUnusable
 from souverix.node.logs import EventLog
 from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.storage.state_format import needs_migration
@@ -193,7 +194,7 @@ class Component:
             self._end_drain_if_due()
             if self._soaking_update is not None:
                 self._soak(self._soaking_update)
-        except (OSError, SecretUnreadable) as error:
+        except (OSError, SecretUnreadable, StateDirUnusable) as error:
             self._log.error("disk_write_failed", cause=error)
             self._next_step_s = self._soak_monitor.next_s = self._monotonic_s() + DISK_RETRY_S
             self._next_drain_end_s = self._next_step_s
