@@ -9,13 +9,13 @@ import click
 
 from controller.fleet.enrollment import tokens
 from controller.fleet.state_view import timestamp
-from controller.fleet.twin.fields import check_id
 from controller.install.host import Installation, as_service_user, installation_options, print_status, report_errors
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import create_genesis
 from controller.scheduling.steady_clock import utc_now, wall_clock_ms
 from federation.errors import InvalidWrite
 from federation.events.identifiers import get_controller_id_for_domain
+from federation.limits.values import check_id
 from souverix.agent.v1 import join_pb2
 from souverix.dial.proxies import join_host_port
 from souverix.formats.backup.keys import new_key

@@ -17,7 +17,6 @@ from controller.fleet.resource import ResourceKind
 from controller.fleet.state_view import StateView, exists, timestamp
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.field_masks import apply_update_mask, split_update_mask
-from controller.fleet.twin.fields import check_id, check_labels, check_text
 from controller.replica.node_rules import check_etag
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
@@ -31,6 +30,7 @@ from controller.rpc.writes import write
 from federation.errors import AlreadyExists, InvalidField
 from federation.events.aspects import EXISTENCE
 from federation.events.identifiers import Key
+from federation.limits.values import check_id, check_labels, check_text
 from federation.state.applied import AppliedCommit
 from souverix.internal.v1 import records_pb2
 

@@ -4,8 +4,9 @@ from collections.abc import Callable
 from typing import Any
 
 from controller.fleet.twin.domain import check_domain, is_known_domain
-from controller.fleet.twin.fields import check_domain_filter, check_id
+from controller.fleet.twin.fields import check_domain_filter
 from controller.replica.replica import Replica
+from federation.limits.values import check_id
 from federation.state.retirement import domains_retired_after
 from federation.state.state import FederationState
 

@@ -15,20 +15,15 @@ from controller.auth.roles import BINDABLE_ROLES, Role
 from controller.errors.exceptions import AccessDenied
 from controller.features.access.link_check import check_link
 from controller.features.access.pending_work import IssuedWork, find_pending_work
-from controller.fleet.twin.fields import check_id, check_text
 from controller.replica.replica import Replica
 from controller.rpc.resources import ResourceMethods
 from controller.rpc.services import ServicePart
 from controller.scheduling.steady_clock import utc_now
 from federation.errors import InvalidField
+from federation.limits.bindings import MEMBER_COUNT_RULE, check_binding_limits
+from federation.limits.values import check_id
 from souverix.trust.principals import NAME_PUNCTUATION, is_member
 from souverix.v1 import access_pb2, options_pb2
-
-#: Maximum number of members in a role binding. Bind a group to grant a role to more users.
-MAX_MEMBERS = 256
-
-#: Maximum length of the `reason` field, in bytes.
-MAX_REASON_BYTES = 1024
 
 
 class RoleBindingMethods(ResourceMethods[access_pb2.RoleBinding]):
@@ -42,8 +37,9 @@ class RoleBindingMethods(ResourceMethods[access_pb2.RoleBinding]):
             raise InvalidField("spec.role", f"is {spec.role}, an unknown role that may need a newer controller")
         if spec.role not in BINDABLE_ROLES:
             raise InvalidField("spec.role", "must be set to a role, such as viewer or operator")
-        if not 1 <= len(spec.members) <= MAX_MEMBERS:
-            raise InvalidField("spec.members", f"must contain 1 to {MAX_MEMBERS} members")
+        if not spec.members:
+            raise InvalidField("spec.members", MEMBER_COUNT_RULE)
+        check_binding_limits(spec)
         for index, member in enumerate(spec.members):
             if not is_member(member):
                 raise InvalidField(
@@ -51,7 +47,6 @@ class RoleBindingMethods(ResourceMethods[access_pb2.RoleBinding]):
                     "must have the form user:alice, oidc:alice@corp or group:noc@corp; names may "
                     f"contain letters, digits and {NAME_PUNCTUATION}",
                 )
-        check_text(spec.reason, "spec.reason", MAX_REASON_BYTES)
 
     def matches(self, request: Any, resource: access_pb2.RoleBinding) -> bool:
         """Returns whether a role binding matches the list request's member filter."""

@@ -22,7 +22,6 @@ from controller.fleet.revocation.targets import (
 )
 from controller.fleet.state_view import StateView, timestamp
 from controller.fleet.twin.domain import check_domain
-from controller.fleet.twin.fields import check_id, check_text
 from controller.replica.node_rules import check_etag
 from controller.replica.writes import WriteContext
 from controller.rpc.resources import ResourceMethods
@@ -31,6 +30,7 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import DomainOutOfScope, InvalidField
 from federation.events.aspects import REVOCATION
 from federation.events.identifiers import is_valid_id
+from federation.limits.values import check_id, check_text
 from souverix.v1 import revocation_pb2
 
 #: Maximum length of the `reason` field, in bytes.

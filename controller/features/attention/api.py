@@ -16,7 +16,7 @@ from controller.features.attention.point_in_time import UNKNOWN_KINDS, build_his
 from controller.features.attention.queue import QueueItem
 from controller.fleet.attention.rules import Severity
 from controller.fleet.state_view import StateView, timestamp
-from controller.fleet.twin.fields import check_id, check_text, parse_resource_id
+from controller.fleet.twin.fields import parse_resource_id
 from controller.replica.node_rules import check_etag, get_current_freshness
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
@@ -27,6 +27,7 @@ from controller.rpc.watches import BOOKMARK_INTERVAL_S, MAX_WATCH_AGE_S, WatchEv
 from controller.rpc.writes import write
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField, NotFound
+from federation.limits.values import check_id, check_text
 from souverix.v1 import attention_pb2
 
 #: Minimum interval between updates to a watcher, in seconds. Users cannot read faster updates anyway.

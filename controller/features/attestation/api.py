@@ -7,8 +7,6 @@ import hashlib
 from dataclasses import replace
 from typing import Any, Final
 
-from google.protobuf.duration_pb2 import Duration
-
 from controller.auth.caller import Caller
 from controller.fleet.attestation.bindings import read_active_binding
 from controller.fleet.attestation.boot_rules import BOOT_LOG, BOOT_RULES
@@ -19,11 +17,11 @@ from controller.fleet.attestation.policy import (
     resolve_attestation_policy,
 )
 from controller.fleet.attestation.record import evaluate_integrity, get_installed_baseline, get_recorded_integrity
-from controller.fleet.attestation.statement import MAX_REGISTERS, REGISTER_PATTERN
+from controller.fleet.attestation.statement import REGISTER_PATTERN
 from controller.fleet.enrollment.hardware import get_current_tpm_evidence
 from controller.fleet.resource import SingletonKind
 from controller.fleet.state_view import StateView, timestamp
-from controller.fleet.twin.fields import check_size, check_text, parse_resource_id
+from controller.fleet.twin.fields import parse_resource_id
 from controller.nodelink.attestation_results import baseline_message
 from controller.replica.node_rules import (
     get_current_freshness,
@@ -38,17 +36,12 @@ from controller.rpc.writes import write
 from federation.errors import InvalidField, WrongState
 from federation.events.aspects import ATTESTATION, ATTESTATION_BASELINE, ATTESTATION_POLICY, ATTESTATION_TRIGGER
 from federation.events.identifiers import Key
+from federation.limits.attestation import check_attestation_limits
+from federation.limits.values import check_text
 from souverix.v1 import attestation_pb2
 
-#: Maximum number of rules per policy and allowed values per rule. This is several times the number of kernels and
-#: releases that a fleet runs at once.
-MAX_RULES: Final = 64
+#: Maximum number of allowed values per rule. This is several times the number of releases that a fleet runs at once.
 MAX_ALLOWED_VALUES: Final = 64
-
-#: More frequent challenges would add measurement load on every node for little benefit.
-MIN_INTERVAL_MS: Final = 10_000
-MAX_INTERVAL_MS: Final = 30 * 86_400_000
-MAX_AGE_MS: Final = 90 * 86_400_000
 
 
 class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
@@ -58,16 +51,11 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
 
     def check(self, spec: Any) -> None:
         """Validates an attestation policy spec. Raises `InvalidWrite`."""
-        check_size(spec, "spec")
-        if len(spec.rules) > MAX_RULES:
-            raise InvalidField("spec.rules", f"must have at most {MAX_RULES} rules")
+        check_attestation_limits(spec)
         for index, rule in enumerate(spec.rules):
             _check_rule(rule, f"spec.rules[{index}]")
-        if len(spec.pinned_registers) > MAX_REGISTERS:
-            raise InvalidField("spec.pinned_registers", f"must have at most {MAX_REGISTERS} registers")
         for index, register in enumerate(spec.pinned_registers):
             check_register(register, f"spec.pinned_registers[{index}]")
-        _check_durations(spec)
 
     def fill_computed_fields(
         self, resource: attestation_pb2.AttestationPolicy, state_view: StateView, subject: str
@@ -228,23 +216,3 @@ def check_register(register: str, field: str) -> None:
             f"{register[:80]!r} is not a valid register name; expected a name such as agent.program "
             "(see docs/security/hardware.md)",
         )
-
-
-def _check_durations(spec: attestation_pb2.AttestationPolicySpec) -> None:
-    interval_ms = _milliseconds(spec.interval) if spec.HasField("interval") else None
-    if interval_ms is not None and not MIN_INTERVAL_MS <= interval_ms <= MAX_INTERVAL_MS:
-        raise InvalidField("spec.interval", "must be between 10 s and 30 days")
-    if not spec.HasField("max_age"):
-        return
-    max_age_ms = _milliseconds(spec.max_age)
-    min_age_ms = 2 * (interval_ms or MIN_INTERVAL_MS)
-    if not min_age_ms <= max_age_ms <= MAX_AGE_MS:
-        raise InvalidField(
-            "spec.max_age",
-            f"must be between {min_age_ms // 1000} s (twice the interval) and 90 days, so that "
-            "attestations do not expire between challenges",
-        )
-
-
-def _milliseconds(duration: Duration) -> int:
-    return duration.seconds * 1000 + duration.nanos // 1_000_000

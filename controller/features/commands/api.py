@@ -34,7 +34,7 @@ from controller.fleet.commands.rejections import read_key_resets
 from controller.fleet.commands.targets import resolve_targets
 from controller.fleet.resource import JOB_KIND
 from controller.fleet.state_view import StateView
-from controller.fleet.twin.fields import check_text, parse_resource_id
+from controller.fleet.twin.fields import parse_resource_id
 from controller.fleet.twin.hops import estimate_unscheduled_delay_ms, is_behind_air_gap
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import check_etag, get_current_freshness
@@ -56,6 +56,7 @@ from federation.errors import DomainOutOfScope, InvalidField, NotFound, WrongSta
 from federation.events.aspects import COMMAND, COMMAND_CANCEL
 from federation.events.clock import ms_to_hlc
 from federation.events.identifiers import Key
+from federation.limits.values import check_text
 from federation.state.applied import AppliedCommit
 from souverix.v1 import command_pb2
 

@@ -28,14 +28,7 @@ from google.protobuf.json_format import MessageToDict
 
 from controller.fleet.audit.changes import changes_between, truncate_value
 from controller.fleet.state_view import StateView, exists, find_node_placement
-from controller.fleet.twin.fields import (
-    check_desired_state,
-    check_domain_spec,
-    check_labels,
-    check_node_spec,
-    check_policy_spec,
-    check_size,
-)
+from controller.fleet.twin.fields import check_desired_state, check_domain_spec, check_policy_spec
 from controller.readmodel.lineage import EventRef, merge_writes
 from controller.replica.replica import Replica
 from controller.rpc.admission.table import RULES
@@ -46,6 +39,8 @@ from federation.events.causality import CausalContext, covers, join, meet
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Dot, Key, Origin
 from federation.events.merge import pick_winner
+from federation.limits.nodes import check_node_spec
+from federation.limits.values import check_labels, check_size
 from souverix.internal.v1 import event_pb2
 from souverix.protojson import parse_message
 from souverix.three_way_merge import Document, Path, merge_documents

@@ -31,7 +31,7 @@ from controller.fleet.twin.domain import (
     tree_sort_key,
 )
 from controller.fleet.twin.field_masks import apply_update_mask, split_update_mask
-from controller.fleet.twin.fields import check_domain_spec, check_id, check_text, parse_resource_id
+from controller.fleet.twin.fields import check_domain_spec, parse_resource_id
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.domain_summaries import DomainSummaries, ScopeSums, cluster_state
 from controller.replica.children import (
@@ -57,6 +57,7 @@ from controller.sync.pending_grants import PendingGrants, require_no_lost_child
 from federation.errors import AlreadyExists, InvalidField, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE
 from federation.events.identifiers import get_controller_id_for_domain
+from federation.limits.values import check_id, check_text
 from federation.rules.authority import has_or_awaits_controller
 from federation.state.applied import AppliedCommit
 from federation.state.name_collisions import find_domains_with_collision

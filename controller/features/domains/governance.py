@@ -14,7 +14,7 @@ from controller.fleet.twin.domain import (
     is_known_domain,
     nodes_in,
 )
-from controller.fleet.twin.fields import check_id, check_text, parse_resource_id
+from controller.fleet.twin.fields import parse_resource_id
 from controller.fleet.twin.hops import hops_between
 from controller.replica.node_rules import OPERATE, check_autonomy, check_etag, get_current_freshness
 from controller.replica.replica import Replica
@@ -22,6 +22,7 @@ from controller.replica.writes import WriteContext
 from controller.rpc.services import ServicePart
 from controller.rpc.writes import write, write_as_parent
 from federation.errors import InvalidField, InvalidWrite, NotFound, WrongState
+from federation.limits.values import check_id, check_text
 from federation.rules.authority import has_or_awaits_controller
 from federation.writes.domains import retire_domain
 from federation.writes.transfers import authority_key, require_authority_record

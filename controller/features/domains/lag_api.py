@@ -7,11 +7,11 @@ from controller.features.domains.lag_history import RETENTION_MINUTES, Lag
 from controller.features.domains.lag_recorder import LagRecorder
 from controller.fleet.state_view import timestamp
 from controller.fleet.twin.domain import check_domain
-from controller.fleet.twin.fields import check_id
 from controller.replica.replica import Replica
 from controller.rpc.services import ServicePart
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField
+from federation.limits.values import check_id
 from federation.state.state import FederationState
 from souverix.v1 import domain_pb2
 

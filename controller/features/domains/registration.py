@@ -21,7 +21,6 @@ from controller.features.domains.governance import check_sync, write_domain
 from controller.fleet.replacement import has_used_keys, write_replacement
 from controller.fleet.trust import DomainTrust, read_domain_trust, trust_key, trust_on_path
 from controller.fleet.twin.domain import check_domain
-from controller.fleet.twin.fields import check_id, check_text
 from controller.pki.ca_files import TreePosition, check_position
 from controller.pki.signing import check_public_key
 from controller.replica.children import build_child_declaration, check_child_level, id_conflict_reason
@@ -34,6 +33,7 @@ from controller.scheduling.steady_clock import utc_now
 from controller.sync.pending_grants import PendingGrants, require_no_lost_child
 from federation.errors import AlreadyExists, InvalidField, NotFound, WrongState
 from federation.events.chain import compute_key_id
+from federation.limits.values import check_id, check_text
 from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_child
 from souverix.formatting import enum_field_name

@@ -14,7 +14,6 @@ from controller.fleet.enrollment import hardware
 from controller.fleet.resource import ResourceKind
 from controller.fleet.state_view import StateView, get_authority_table, timestamp
 from controller.fleet.twin.domain import check_domain
-from controller.fleet.twin.fields import check_id, check_text
 from controller.fleet.twin.node import find_node
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
@@ -23,6 +22,7 @@ from controller.rpc.scopes import DomainScope
 from controller.rpc.writes import write
 from federation.errors import InvalidField, WrongState
 from federation.events.aspects import ENDORSEMENT_KEY, EXISTENCE, TPM_MANUFACTURER
+from federation.limits.values import check_id, check_text
 from federation.state.applied import AppliedCommit, listens_to
 from souverix.internal.v1.records_pb2 import Existence
 from souverix.tpm.endorsement import ManufacturerCas

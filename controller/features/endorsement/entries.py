@@ -14,9 +14,10 @@ from controller.fleet.enrollment.hardware import (
 )
 from controller.fleet.state_view import StateView, exists, find_node_placement, get_authority_table
 from controller.fleet.twin.domain import is_known_domain
-from controller.fleet.twin.fields import check_id, check_node_spec
 from federation.errors import InvalidField, InvalidWrite, WrongState
 from federation.events.aspects import ENDORSEMENT_KEY
+from federation.limits.nodes import check_node_spec
+from federation.limits.values import check_id
 from souverix.v1.endorsement_pb2 import EndorsementKeySpec
 
 #: Maximum entry size, chosen so that a full request fits in one commit.

@@ -28,7 +28,6 @@ from controller.fleet.enrollment.stages import EnrollmentStep, evaluate_stage
 from controller.fleet.log_rollback import restored_incarnation
 from controller.fleet.resource import ResourceKind
 from controller.fleet.state_view import StateView, get_subject_domains, timestamp
-from controller.fleet.twin.fields import check_id, check_node_spec, check_text
 from controller.pki.issuing import Issuer
 from controller.replica.children import check_child_level, id_conflict_reason
 from controller.replica.declared_children import check_can_attach, is_declared_child, require_parent_authority
@@ -46,6 +45,8 @@ from controller.sync.pending_grants import PendingGrants, require_no_lost_child
 from federation.errors import AlreadyExists, InvalidField, NotFound, WrongState
 from federation.events.aspects import ENROLLMENT, JOIN_TOKEN
 from federation.events.identifiers import get_controller_id_for_domain
+from federation.limits.nodes import check_node_spec
+from federation.limits.values import check_id, check_text
 from federation.state.scan import StateScan
 from souverix.agent.v1 import join_pb2
 from souverix.formatting import enum_field_name

@@ -39,7 +39,6 @@ from controller.fleet.enrollment.errors import EnrollmentRejected
 from controller.fleet.enrollment.stages import EnrollmentStage
 from controller.fleet.state_view import exists, find_node_placement, get_resource_name, get_subject_domains
 from controller.fleet.trust import WithdrawnCa
-from controller.fleet.twin.fields import check_id
 from controller.nodelink.agent_keys import draft_tpm_release, is_bound_to_certificate, is_pinned_before
 from controller.pki.issuing import Issuer
 from controller.replica.node_rules import draft_enrolled_node
@@ -50,6 +49,7 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidWrite
 from federation.events.aspects import AGENT_KEY, ENROLLMENT, JOIN_TOKEN, TPM_BINDING
 from federation.events.identifiers import Key
+from federation.limits.values import check_id
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
 from souverix.trust.ca import BACKDATE_MARGIN

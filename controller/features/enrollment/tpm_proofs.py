@@ -5,7 +5,7 @@ import hmac
 from google.protobuf.message import DecodeError
 
 from controller.fleet.enrollment.errors import EnrollmentRejected
-from controller.fleet.twin.fields import check_id, check_text
+from federation.limits.values import check_id, check_text
 from souverix.agent.v1 import join_pb2
 from souverix.tpm.credentials import make_credential
 from souverix.tpm.structures import KeyKind, Public, StructureError, verify_attest

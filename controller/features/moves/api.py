@@ -22,7 +22,6 @@ from controller.features.moves.skew import check_move_skew, find_transfers
 from controller.fleet.domain_rules import find_approval_domain
 from controller.fleet.state_view import StateView
 from controller.fleet.twin.domain import is_known_domain
-from controller.fleet.twin.fields import check_id, check_text
 from controller.replica.children import successor_id_conflict_reason
 from controller.replica.lost_domains import lost_id_conflict_reason
 from controller.replica.node_rules import NEW_ID_HINT, get_current_freshness
@@ -32,6 +31,7 @@ from controller.rpc.writes import write, write_as_parent
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import AlreadyExists, InvalidField, NotFound, WrongState
 from federation.events.identifiers import get_controller_id_for_domain
+from federation.limits.values import check_id, check_text
 from federation.state.moves import get_known_moves, is_trusted_move
 from federation.writes import moves
 from federation.writes.moves import OPEN_PHASES, MovePhase, MoveTrigger

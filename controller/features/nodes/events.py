@@ -25,7 +25,6 @@ from controller.features.nodes.timeline import (
     find_report_time,
 )
 from controller.fleet.state_view import find_node_placement, get_subject_domains, set_time, timestamp
-from controller.fleet.twin.fields import check_id
 from controller.fleet.twin.node import HISTORY_ASPECTS, NODE_ASPECTS, LocatedNode
 from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
@@ -44,6 +43,7 @@ from federation.errors import InvalidField, NotFound
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LOCAL_EVENT, PLACEMENT
 from federation.events.codec import UNKNOWN_ASPECTS, Write
 from federation.events.identifiers import Key
+from federation.limits.values import check_id
 from federation.state.data_policy import OBSERVATIONS
 from souverix.v1 import history_pb2, node_pb2
 from souverix.v1.history_pb2 import EVENT_KIND_DRIFT, EVENT_KIND_RECORD, TimelineEvent

@@ -14,13 +14,14 @@ from controller.fleet.revocation.nodes import build_node_revocation, certificate
 from controller.fleet.revocation.targets import identity_subject
 from controller.fleet.state_view import StateView
 from controller.fleet.supply.hardware import get_effective_hardware
-from controller.fleet.twin.fields import check_node_spec, check_text
 from controller.fleet.twin.node import LocatedNode
 from controller.nodelink.agent_keys import draft_key_release, draft_tpm_release
 from controller.replica.writes import WriteContext
 from controller.rpc.services import ServicePart
 from federation.errors import InvalidField, InvalidWrite, WrongState
 from federation.events.aspects import ACTUAL_STATE, ATTESTATION, INVENTORY, LIFECYCLE, NODE_SPEC
+from federation.limits.nodes import check_node_spec
+from federation.limits.values import check_text
 from souverix.v1 import lifecycle_pb2, node_pb2
 
 

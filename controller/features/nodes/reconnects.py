@@ -6,13 +6,14 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.auth.caller import Caller
 from controller.fleet.state_view import timestamp
-from controller.fleet.twin.fields import check_domain_filter, check_id
+from controller.fleet.twin.fields import check_domain_filter
 from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.replays import ReplayStatus
 from controller.replica.replica import Replica
 from controller.rpc.paging import paginate
 from controller.rpc.services import ServicePart
 from controller.scheduling.steady_clock import wall_clock_ms
+from federation.limits.values import check_id
 from souverix.v1 import node_pb2, reconnect_pb2
 
 

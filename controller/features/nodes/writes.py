@@ -14,7 +14,7 @@ from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.drift_delays import explain_delays
 from controller.fleet.twin.field_masks import apply_update_mask, split_update_mask
-from controller.fleet.twin.fields import check_desired_state, check_id, check_node_spec, check_text, parse_resource_id
+from controller.fleet.twin.fields import check_desired_state, parse_resource_id
 from controller.fleet.twin.last_known import fill_drift_gauge_time
 from controller.fleet.twin.node import LocatedNode, compute_node_etag, fill_node, find_node
 from controller.replica.node_rules import (
@@ -33,6 +33,8 @@ from controller.rpc.services import ServicePart
 from controller.rpc.writes import generate_id, write
 from federation.errors import InvalidField, InvalidWrite, WrongState
 from federation.events.aspects import DESIRED_STATE, DRIFT_WAIVER, EXISTENCE, NODE_SPEC
+from federation.limits.nodes import check_node_spec
+from federation.limits.values import check_id, check_text
 from federation.writes.placement import common_ancestor
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import drift_pb2, node_pb2

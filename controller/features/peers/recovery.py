@@ -11,7 +11,6 @@ from controller.fleet import log_rollback, recovery
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.secret_keys import lost_exclusion_count, published_key
 from controller.fleet.state_view import ETAG_DIGITS
-from controller.fleet.twin.fields import check_id, check_text
 from controller.replica.losses import list_losses
 from controller.replica.node_rules import OPERATE, check_autonomy, check_etag
 from controller.replica.reconciler import MEMBERSHIP_RETRY_S, Reconciler, ReconcileResult
@@ -32,6 +31,7 @@ from federation.events.aspects import (
     STREAM_REVOKED,
 )
 from federation.events.identifiers import Lane
+from federation.limits.values import check_id, check_text
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from federation.sync.arrivals import find_positions_before

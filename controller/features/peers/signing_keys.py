@@ -16,7 +16,6 @@ from controller.fleet.audit.entries import write_audit
 from controller.fleet.recovery import require_not_recovering
 from controller.fleet.state_view import StateView
 from controller.fleet.trust import build_revoked_record, read_domain_trust, trust_key
-from controller.fleet.twin.fields import check_id, check_text
 from controller.pki.root_of_trust import rotation_key
 from controller.pki.signing import check_public_key
 from controller.replica.retention import get_effective_retention
@@ -28,6 +27,7 @@ from federation.errors import InvalidField, InvalidWrite, WrongState
 from federation.events.aspects import KEY_GRANT, STREAM_REVOKED
 from federation.events.chain import compute_key_id
 from federation.events.identifiers import StreamId
+from federation.limits.values import check_id, check_text
 from federation.rules.keys import KEY_SUPERSEDED, KEY_UNKNOWN
 from federation.rules.root_key_rotation import InvalidRootChain, RootChain, RootChainMismatch, check_chain
 from federation.sync.arrivals import find_positions_before

@@ -5,7 +5,6 @@ from collections.abc import Iterator
 from controller.auth.caller import Caller
 from controller.auth.methods import method_for_request
 from controller.fleet.state_view import optional_timestamp, timestamp
-from controller.fleet.twin.fields import check_text
 from controller.replica.writes import WriteContext
 from controller.rpc.paging import paginate
 from controller.rpc.scopes import domain_filter
@@ -15,6 +14,7 @@ from federation.errors import InvalidField, NotFound, WrongState
 from federation.events.aspects import BATCH_DECISION
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import StreamId
+from federation.limits.values import check_text
 from federation.rules.acceptance import CONTEXT_UNKNOWN
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN
 from federation.rules.restrictions import CHAIN_CONFLICT, STREAM_REVOKED

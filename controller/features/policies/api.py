@@ -38,7 +38,7 @@ from controller.features.rollouts.plan import (
     site_warnings,
     soak_warnings,
 )
-from controller.features.rollouts.waves import check_strategy
+from controller.features.rollouts.waves import check_strategy_filters
 from controller.features.supply.verifier import ArtifactVerifier
 from controller.fleet.assignment.partial_changes import measure_change
 from controller.fleet.assignment.record import owner_domain
@@ -93,7 +93,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
     def check(self, spec: policy_pb2.PolicySpec) -> None:
         """Validates a policy spec. Raises `InvalidWrite` with the path of the invalid field."""
         check_policy_spec(spec)
-        check_strategy(spec.strategy, "spec.strategy")
+        check_strategy_filters(spec.strategy, "spec.strategy")
 
     def fill_computed_fields(self, resource: policy_pb2.Policy, state_view: StateView, subject: str) -> None:
         """Adds the policy's revision status."""

@@ -20,7 +20,6 @@ from controller.fleet.rollouts.jobs import DAY_MS, Job, read_job, why_revoked
 from controller.fleet.rollouts.local_control import LOCAL_ACTIONS, draft_local_action
 from controller.fleet.state_view import StateView, find_node_placement, get_authority_table, timestamp
 from controller.fleet.twin.domain import check_domain
-from controller.fleet.twin.fields import check_text
 from controller.replica.node_rules import check_autonomy, check_etag
 from controller.replica.writes import WriteContext, audit_override
 from controller.rpc.admission.autonomy_checks import permissions_to_roll_out
@@ -28,6 +27,7 @@ from controller.rpc.admission.freeze_checks import authorize_exception
 from controller.rpc.services import ServicePart
 from controller.rpc.writes import write
 from federation.errors import InvalidField, NotFound, WrongState
+from federation.limits.values import check_text
 from souverix.v1.rollout_pb2 import (
     ROLLOUT_ACTION_ABORT,
     ROLLOUT_ACTION_APPROVE,

@@ -9,7 +9,7 @@ from controller.features.nodes.reads import take_node_snapshot
 from controller.features.rollouts.groups import group_warnings
 from controller.features.rollouts.plan import coverage_warnings, filter_warnings, plan_rollout, site_warnings
 from controller.features.rollouts.status import build_rollout_message
-from controller.features.rollouts.waves import Rows, check_filter, check_strategy
+from controller.features.rollouts.waves import Rows, check_filter, check_strategy_filters
 from controller.fleet.assignment.redundancy_groups import find_touched_components
 from controller.fleet.commands.issuing import check_action
 from controller.fleet.commands.script_results import SMALL_RESULT_BYTES, choose_result_limit
@@ -17,7 +17,6 @@ from controller.fleet.resource import JOB_KIND
 from controller.fleet.rollouts.jobs import DAY_MS, DEFAULT_TTL_MS, MAX_TTL_MS, read_job
 from controller.fleet.state_view import StateView, set_time
 from controller.fleet.twin.domain import check_domain
-from controller.fleet.twin.fields import check_size
 from controller.fleet.twin.hops import estimate_unscheduled_delay_ms
 from controller.readmodel.filter import build_rollout_filter
 from controller.readmodel.snapshot import Snapshot
@@ -25,6 +24,8 @@ from controller.replica.node_rules import get_current_freshness
 from controller.rpc.request_fields import check_enums, check_selections
 from controller.rpc.resources import ResourceMethods
 from federation.errors import InvalidField
+from federation.limits.strategies import check_strategy_limits
+from federation.limits.values import check_size
 from souverix.v1 import job_pb2
 
 
@@ -48,7 +49,8 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
         check_filter(spec.node_filter, "spec.node_filter")
         if spec.strategy.component_order:
             raise InvalidField("spec.strategy.component_order", "applies only to policies")
-        check_strategy(spec.strategy, "spec.strategy")
+        check_strategy_limits(spec.strategy, "spec.strategy")
+        check_strategy_filters(spec.strategy, "spec.strategy")
         if spec.HasField("ttl") and not 0 < spec.ttl.ToMilliseconds() <= MAX_TTL_MS:
             raise InvalidField("spec.ttl", f"must be positive and at most {MAX_TTL_MS // DAY_MS} days")
 

@@ -15,7 +15,7 @@ from controller.features.rollouts.counts import FAILED, IN_PROGRESS, NODE_STATES
 from controller.features.rollouts.groups import GroupLimits
 from controller.features.rollouts.rollout import Rollout, get_step_restrictions, read_rollout_record
 from controller.features.rollouts.verdict import count_open_waves
-from controller.features.rollouts.waves import MAX_WAVES, Mask, Rows, Waves, is_permitted, is_reachable
+from controller.features.rollouts.waves import Mask, Rows, Waves, is_permitted, is_reachable
 from controller.fleet.assignment import states as step_states
 from controller.fleet.assignment.record import Assignment, Step, find_step, find_step_in_progress, is_job_step_retried
 from controller.fleet.assignment.redundancy_groups import find_group_rule, find_touched_components
@@ -42,6 +42,7 @@ from controller.readmodel.filter import build_rollout_filter
 from controller.readmodel.redundancy_groups import GroupIndex
 from controller.readmodel.snapshot import Snapshot, is_one_of
 from federation.events.features import is_understood
+from federation.limits.strategies import MAX_WAVES
 from souverix.internal.v1.assignment_pb2 import NodePolicyStatus, NodePolicyStatuses
 from souverix.internal.v1.records_pb2 import CanaryCandidate, WaveWait
 from souverix.v1 import node_pb2

@@ -1,10 +1,8 @@
-"""Validates a strategy, sorts nodes into its waves, and finds the nodes that can start an update."""
+"""Validates a strategy's filters, sorts nodes into its waves, and finds the nodes that can start an update."""
 
 import zlib
 from collections.abc import Sequence
-from datetime import timedelta
 from itertools import repeat
-from typing import Final
 
 import numpy as np
 import numpy.typing as npt
@@ -13,60 +11,21 @@ from controller.features.commands.targets import can_start_update
 from controller.fleet.assignment.redundancy_groups import REACHABLE_MODES
 from controller.fleet.desired.change_rules import ConstraintLevel, check_levels
 from controller.fleet.lifecycle.stages import COMMAND_ONLY_STAGES
-from controller.fleet.rollouts.strategy import MAX_SOAK_DAYS
-from controller.fleet.twin.fields import MAX_COMPONENTS, check_text
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.filter import build_rollout_filter
 from controller.readmodel.snapshot import Snapshot, is_one_of
 from federation.errors import InvalidField, InvalidWrite
-from souverix.v1.rollout_pb2 import RolloutStrategy, RolloutWave
+from souverix.v1.rollout_pb2 import RolloutStrategy
 
 Rows = npt.NDArray[np.int64]
 Mask = npt.NDArray[np.bool_]
 
-MAX_WAVES: Final = 32
 
-
-def check_strategy(strategy: RolloutStrategy, field: str) -> None:
-    """Validates the strategy at the path `field`. Raises `InvalidField`."""
-    if strategy.on_failure not in ("", "pause", "abort"):
-        raise InvalidField(f"{field}.on_failure", 'must be "pause" or "abort"')
-    if strategy.HasField("max_unavailable") and not strategy.max_unavailable:
-        problem = "must be at least 1; to stop a rollout, pause it"
-        raise InvalidField(f"{field}.max_unavailable", problem)
-    _check_waves(strategy.waves, f"{field}.waves")
-    order = strategy.component_order
-    if len(order) > MAX_COMPONENTS or len(set(order) - {""}) != len(order):
-        problem = f"must list at most {MAX_COMPONENTS} components, without duplicates"
-        raise InvalidField(f"{field}.component_order", problem)
-    for name in ("soak_time", "node_timeout"):
-        if getattr(strategy, name).ToNanoseconds() < 0:
-            raise InvalidField(f"{field}.{name}", "must not be negative")
-    if strategy.soak_time.ToTimedelta() > timedelta(days=MAX_SOAK_DAYS):
-        raise InvalidField(f"{field}.soak_time", f"must be at most {MAX_SOAK_DAYS} days")
+def check_strategy_filters(strategy: RolloutStrategy, field: str) -> None:
+    """Validates the node filters of the strategy at the path `field`. Raises `InvalidField`."""
+    for index, wave in enumerate(strategy.waves):
+        check_filter(wave.node_filter, f"{field}.waves[{index}].node_filter")
     check_filter(strategy.condition, f"{field}.condition")
-
-
-def _check_waves(waves: Sequence[RolloutWave], field: str) -> None:
-    if len(waves) > MAX_WAVES:
-        raise InvalidField(field, f"must not have more than {MAX_WAVES} waves")
-    for index, wave in enumerate(waves):
-        path = f"{field}[{index}]"
-        check_text(wave.name, f"{path}.name")
-        if wave.name and any(earlier_wave.name == wave.name for earlier_wave in waves[:index]):
-            raise InvalidField(f"{path}.name", "is already the name of an earlier wave")
-        check_filter(wave.node_filter, f"{path}.node_filter")
-        if wave.HasField("percent") and not 1 <= wave.percent <= 100:
-            raise InvalidField(f"{path}.percent", "must be between 1 and 100")
-        if any(_contains(earlier_wave, wave) for earlier_wave in waves[:index]):
-            problem = "selects no nodes, because an earlier wave already includes all nodes; percentages are cumulative"
-            raise InvalidField(path, problem)
-
-
-def _contains(wave: RolloutWave, other: RolloutWave) -> bool:
-    """Returns whether `wave` always selects every node that `other` selects."""
-    covers_filter = wave.node_filter in ("", other.node_filter)
-    return covers_filter and (wave.percent or 100) >= (other.percent or 100)
 
 
 def check_filter(text: str, field: str) -> None:

@@ -32,7 +32,6 @@ from controller.fleet.trust import (
     resolve_issuer_chain,
     trust_key,
 )
-from controller.fleet.twin.fields import check_id
 from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.replica.writes import Forwarder, WriteContext
@@ -41,6 +40,7 @@ from controller.rpc.services import ServicePart
 from controller.rpc.writes import generate_id, write
 from controller.scheduling.steady_clock import utc_now, wall_clock_ms
 from federation.errors import DomainOutOfScope, InvalidField, NotFound, WrongState
+from federation.limits.values import check_id
 from federation.state.retirement import find_retirement
 from souverix.internal.v1.records_pb2 import CertificateAuthority
 from souverix.trust.ca import verify_csr

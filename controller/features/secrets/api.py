@@ -11,7 +11,6 @@ from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.secret_history import SecretScan
 from controller.fleet.secret_keys import compute_revocation_digest, get_current_secret_key, get_key_holder_domain
 from controller.fleet.twin.domain import check_domain
-from controller.fleet.twin.fields import check_id
 from controller.pki.domain_keys import DomainKeys
 from controller.replica.replica import Replica
 from controller.rpc.paging import paginate
@@ -19,6 +18,7 @@ from controller.rpc.scopes import DomainScope
 from controller.rpc.services import ServicePart
 from controller.scheduling.sliced_scan import iter_in_slices
 from federation.errors import DomainOutOfScope
+from federation.limits.values import check_id
 from souverix.trust.secret_values import parse_key_domain
 from souverix.v1 import secret_pb2
 

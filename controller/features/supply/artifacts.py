@@ -27,7 +27,6 @@ from controller.fleet.supply.policy_evaluator import is_stale, recorded_verdict
 from controller.fleet.supply.release_index import ReleaseIndex, VersionClaim
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.twin.domain import check_domain
-from controller.fleet.twin.fields import check_id
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.resources import ResourceMethods
@@ -35,6 +34,7 @@ from controller.rpc.services import ServicePart
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import AlreadyExists, InvalidWrite
 from federation.events.aspects import ARTIFACT, ARTIFACT_CONTENT, ARTIFACT_VERDICT, SUPPLY_POLICY
+from federation.limits.values import check_id
 from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.documents import BadDocument
 from souverix.trust.evidence.envelopes import MAX_ATTESTATION_BYTES, read_envelope

@@ -11,9 +11,10 @@ from controller.fleet.supply.certificates import MAX_CHAIN
 from controller.fleet.supply.content_access import get_referenced_blobs
 from controller.fleet.supply.platforms import build_platform_list, format_platform, get_required_payloads
 from controller.fleet.supply.trust import BadAnchor, read_signer
-from controller.fleet.twin.fields import MAX_WORD_BYTES, check_size, check_text
 from controller.rpc.blobs import check_digest
 from federation.errors import InvalidField, InvalidWrite
+from federation.limits.supply import check_supply_limits
+from federation.limits.values import MAX_WORD_BYTES, check_text
 from souverix.formatting import quote_truncated
 from souverix.payloads.platforms import oci_architecture
 from souverix.trust.certificates import MAX_CERTIFICATE_BYTES
@@ -38,12 +39,6 @@ MAX_MEASUREMENTS_BYTES: Final = 8 * 1024
 #: Maximum signature size in bytes: RSA with 8192 bits, the largest accepted key.
 MAX_SIGNATURE_BYTES: Final = 1024
 
-#: Maximum number of signers in one policy.
-MAX_SIGNERS: Final = 64
-MAX_SIGNER_LIST_ITEMS: Final = 64
-
-#: The highest build level in SLSA v1.0.
-MAX_BUILD_LEVEL: Final = 3
 
 #: Maximum number of platforms per release. Docker official images have about eight.
 MAX_PLATFORMS: Final = 16
@@ -181,24 +176,12 @@ def _check_envelope_blob(envelope: artifact_pb2.SignedEnvelope, field: str) -> N
 
 def check_supply_policy(spec: artifact_pb2.SupplyPolicySpec) -> None:
     """Validates a supply policy spec. Raises `InvalidWrite` with the name of the invalid field."""
-    check_size(spec, "spec")
-    valid_requirements = artifact_pb2.Requirement.values()[1:]
-    for index, requirement in enumerate(spec.requirements):
-        if requirement not in valid_requirements:
-            field = f"spec.requirements[{index}]"
-            raise InvalidField(field, "is not a supported requirement")
-    if spec.min_slsa_build_level > MAX_BUILD_LEVEL:
-        raise InvalidField("spec.min_slsa_build_level", f"must be between 0 and {MAX_BUILD_LEVEL}")
-    if spec.severity_limit == supply_chain_pb2.VULNERABILITY_SEVERITY_UNKNOWN:
-        raise InvalidField("spec.severity_limit", "must be unset or a specific severity, such as HIGH")
-    if len(spec.signers) > MAX_SIGNERS:
-        raise InvalidField("spec.signers", f"must have at most {MAX_SIGNERS} signers")
-    names = [signer.name for signer in spec.signers]
+    check_supply_limits(spec)
     for index, signer in enumerate(spec.signers):
-        field = f"spec.signers[{index}]"
-        if not signer.name or names.index(signer.name) != index:
-            raise InvalidField(f"{field}.name", "must be non-empty and unique")
-        _check_signer(signer, field)
+        try:
+            read_signer(signer)
+        except BadAnchor as error:
+            raise InvalidField(f"spec.signers[{index}]", f"has an invalid trust anchor: {error}") from error
     if len(spec.pin_rotations) > MAX_ROTATIONS:
         raise InvalidField("spec.pin_rotations", f"must have at most {MAX_ROTATIONS} entries")
     for index, document in enumerate(spec.pin_rotations):
@@ -206,26 +189,6 @@ def check_supply_policy(spec: artifact_pb2.SupplyPolicySpec) -> None:
             read_rotation(document)
         except ValueError as error:
             raise InvalidField(f"spec.pin_rotations[{index}]", f"is invalid: {error}") from error
-
-
-def _check_signer(signer: artifact_pb2.TrustedSigner, field: str) -> None:
-    check_text(signer.name, f"{field}.name", MAX_WORD_BYTES)
-    uses = artifact_pb2.SignerUse.values()[1:]
-    if not signer.uses or any(use not in uses for use in signer.uses):
-        names = ", ".join(name for name in artifact_pb2.SignerUse.keys()[1:])
-        raise InvalidField(f"{field}.uses", f"must list one or more of {names}")
-    for list_name in ("components", "builder_ids"):
-        entries = getattr(signer, list_name)
-        if len(entries) > MAX_SIGNER_LIST_ITEMS:
-            raise InvalidField(f"{field}.{list_name}", f"must have at most {MAX_SIGNER_LIST_ITEMS} entries")
-        for index, entry in enumerate(entries):
-            check_text(entry, f"{field}.{list_name}[{index}]")
-    if signer.slsa_build_level > MAX_BUILD_LEVEL:
-        raise InvalidField(f"{field}.slsa_build_level", f"must be between 0 and {MAX_BUILD_LEVEL}")
-    try:
-        read_signer(signer)
-    except BadAnchor as error:
-        raise InvalidField(field, f"has an invalid trust anchor: {error}") from error
 
 
 def _check_measurements(measurements: attestation_pb2.ExpectedMeasurements) -> None:

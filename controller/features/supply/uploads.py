@@ -9,9 +9,9 @@ from controller.auth.caller import Caller
 from controller.content.owners import ContentClaim, OwnerIndex
 from controller.errors.exceptions import ServiceError
 from controller.fleet.twin.domain import check_domain
-from controller.fleet.twin.fields import check_id
 from controller.replica.replica import Replica
 from controller.rpc.audited_calls import audit_call
+from federation.limits.values import check_id
 
 
 def resolve_upload_owner(replica: Replica, domain: str) -> str:

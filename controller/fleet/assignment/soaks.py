@@ -25,11 +25,12 @@ from controller.fleet.assignment.states import IN_PROGRESS, StepPhase
 from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.history import PolicyHistory, Revision, read_revision
 from controller.fleet.rollouts.exceptions import get_restrictions
-from controller.fleet.rollouts.strategy import MAX_SOAK_DAYS, get_step_limits
+from controller.fleet.rollouts.strategy import get_step_limits
 from controller.fleet.state_view import StateView, committed_state
 from federation.events.aspects import STREAM_REVOKED
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Key
+from federation.limits.strategies import MAX_SOAK_DAYS
 from souverix.internal.v1.assignment_pb2 import StepComponent
 from souverix.settings.applications import REMOVALS
 

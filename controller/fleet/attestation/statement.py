@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from federation.events.chain import Verifier
+from federation.limits.attestation import MAX_REGISTERS
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import (
     DIGEST_BYTES,
@@ -20,9 +21,6 @@ from souverix.trust.agent_proofs import (
     statement_message,
 )
 from souverix.v1.attestation_pb2 import TpmAttestation
-
-#: Maximum number of registers in a statement. For comparison, a TPM has 24 PCRs.
-MAX_REGISTERS: Final = 32
 
 #: Maximum number of measured parts across all registers. Several times the number of files in an agent installation.
 MAX_EVENTS: Final = 1024

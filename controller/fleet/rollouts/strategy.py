@@ -7,7 +7,6 @@ from souverix.v1.rollout_pb2 import RolloutStrategy
 DEFAULT_BUDGET: Final = 10
 SOAK_MS: Final = 60_000
 TIMEOUT_MS: Final = 3_600_000
-MAX_SOAK_DAYS: Final = 30
 
 
 class StepLimits(NamedTuple):

@@ -1,39 +1,30 @@
 """Policy limits on the values that a node's components measure and report (docs/use/applications.md).
 
-This module validates limits, selects the limit for each value, and computes how long a value stays within its limit.
+This module selects the limit for each value, and computes how long a value stays within its limit.
 Drift is computed in `drift.py`.
 """
 
 import hashlib
 import math
-import re
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import NamedTuple
 
 from controller.fleet.desired.effective import PolicyAtRevision
 from controller.fleet.revisions.history import PolicyHistory
-from federation.errors import InvalidWrite
 from souverix.formatting import format_exact_duration
 from souverix.v1 import node_pb2, policy_pb2
 
 #: A node's effective limits. Maps each value name to the policy that sets its limit, and the limit itself.
 ValueLimits = dict[str, tuple[PolicyAtRevision, policy_pb2.ValueLimit]]
 
-#: Maximum number of limits per policy. Matches the number of values that a component can report.
-MAX_VALUE_LIMITS = 64
 
 #: Sentinel time for a value that is never within its limit.
 NEVER_MS = 0
 
 #: Sentinel time for a value that stays within its limit indefinitely.
 FOREVER_MS = sys.maxsize
-
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*(\.[A-Za-z0-9_-]+)+")
-
-#: The limit fields for numbers, strings and dates, respectively.
-_KINDS = (("min", "max"), ("allowed",), ("min_time_left", "max_age"))
 
 
 class LimitResults(NamedTuple):
@@ -162,38 +153,6 @@ def format_limit(limit: policy_pb2.ValueLimit) -> str:
     if limit.HasField("max_age"):
         parts.append(f"at most {format_exact_duration(limit.max_age.seconds)} old")
     return " and ".join(parts)
-
-
-def check_value_limits(limits: Sequence[policy_pb2.ValueLimit]) -> None:
-    """Validates a policy's value limits. Raises `InvalidWrite` for the first invalid limit."""
-    if len(limits) > MAX_VALUE_LIMITS:
-        raise InvalidWrite(f"spec.value_limits has more than {MAX_VALUE_LIMITS} limits", field="spec.value_limits")
-    seen_names = set()
-    for index, limit in enumerate(limits):
-        problem = "is set twice" if limit.value in seen_names else _find_limit_error(limit)
-        if problem:
-            field = f"spec.value_limits[{index}]"
-            raise InvalidWrite(f"{field}: the limit for {limit.value[:80]!r} {problem}", field=field)
-        seen_names.add(limit.value)
-
-
-def _find_limit_error(limit: policy_pb2.ValueLimit) -> str:
-    """Returns why a limit is invalid, or an empty string if it is valid."""
-    if not _NAME.fullmatch(limit.value):
-        return "has an invalid value name; expected COMPONENT.VALUE, such as interconnect.certificate_end"
-    set_fields = {field.name for field, _ in limit.ListFields()}
-    kinds = [fields for fields in _KINDS if set_fields & set(fields)]
-    if len(kinds) != 1:
-        return (
-            "must be exactly one of these kinds: number (min, max), string (allowed) or date (min_time_left, max_age)"
-        )
-    if set_fields >= {"min", "max"} and limit.min > limit.max:
-        return "has min greater than max"
-    if math.isnan(limit.min) or math.isnan(limit.max):
-        return "is not a number"
-    if limit.min_time_left.seconds < 0 or limit.max_age.seconds < 0:
-        return "has a negative duration"
-    return ""
 
 
 def _parse_date_ms(text: str) -> int | None:

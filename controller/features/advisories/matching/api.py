@@ -29,7 +29,6 @@ from controller.features.supply.sboms.api import MAX_PURLS, count_nodes_by_expos
 from controller.features.supply.sboms.exposure import EXPOSURES_BY_RANK, NEVER, RANK, UNSELECTED, Ranks
 from controller.features.supply.sboms.index import LiveSboms
 from controller.fleet.state_view import timestamp
-from controller.fleet.twin.fields import check_id
 from controller.replica.node_rules import get_current_freshness, require_node
 from controller.replica.replica import Replica
 from controller.rpc.host import Host
@@ -38,6 +37,7 @@ from controller.rpc.scopes import DomainScope
 from controller.rpc.selection import select_nodes
 from controller.rpc.services import ServicePart
 from federation.errors import InvalidField
+from federation.limits.values import check_id
 from souverix.formatting import quote_truncated
 from souverix.v1 import artifact_pb2, vulnerability_pb2
 

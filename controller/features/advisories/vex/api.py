@@ -14,12 +14,12 @@ from controller.features.advisories.vex.live import DOCUMENT, EXEMPTION, LiveSup
 from controller.features.supply.sboms.purls import find_missing_namespace, read_purl
 from controller.fleet.drift_waivers import MAX_WAIVER_DAYS
 from controller.fleet.state_view import StateView
-from controller.fleet.twin.fields import MAX_WORD_BYTES, check_text
 from controller.replica.replica import Replica
 from controller.rpc.host import Host
 from controller.rpc.resources import ResourceMethods
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField
+from federation.limits.values import MAX_WORD_BYTES, check_text
 from souverix.trust.evidence.documents import BadDocument
 from souverix.v1 import vex_pb2
 

@@ -10,13 +10,13 @@ from controller.features.rollouts.access import may_know_of
 from controller.features.rollouts.rollout import owner_rollout_for_key
 from controller.fleet.audit.names import audit_resource_name
 from controller.fleet.rollouts.domain_rollouts import parse_record_subject
-from controller.fleet.twin.fields import check_id
 from controller.replica.replica import Replica
 from controller.rpc.scopes import domain_filter
 from federation.errors import InvalidField
 from federation.events.aspects import EXISTENCE
 from federation.events.codec import Write
 from federation.events.identifiers import Key, Lane, StreamId
+from federation.limits.values import check_id
 from souverix.v1 import controller_pb2, event_log_pb2
 
 

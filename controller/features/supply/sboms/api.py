@@ -17,7 +17,6 @@ from controller.features.supply.sboms.query import parse_package_query
 from controller.features.supply.sboms.sbom import Sbom, SbomClaim, SbomReference
 from controller.features.supply.sboms.store import PackageMatches
 from controller.fleet.state_view import optional_timestamp, timestamp
-from controller.fleet.twin.fields import check_id
 from controller.fleet.twin.node import LocatedNode
 from controller.replica.node_rules import get_current_freshness, require_node
 from controller.replica.replica import Replica
@@ -29,6 +28,7 @@ from controller.rpc.services import ServicePart
 from controller.sync.content.stored_sboms import find_declared_sbom
 from federation.errors import InvalidWrite
 from federation.events.aspects import NODE_SBOM
+from federation.limits.values import check_id
 from souverix.formatting import quote_truncated
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import artifact_pb2

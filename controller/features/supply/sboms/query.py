@@ -17,8 +17,8 @@ from controller.features.supply.sboms.purls import (
 )
 from controller.features.supply.sboms.version_ranges import InRange, InvalidRange, VersionRange
 from controller.features.supply.sboms.version_schemes import SCHEMES
-from controller.fleet.twin.fields import check_text
 from federation.errors import InvalidField, InvalidWrite
+from federation.limits.values import check_text
 from souverix.formatting import quote_truncated
 
 #: A name with an optional namespace: "openssl", "@babel/core" or "org.apache.logging.log4j:log4j-core".

@@ -12,7 +12,6 @@ import pytest
 
 from controller.app import FEATURES
 from controller.config.sections import AccessSection
-from controller.features.access.api import MAX_MEMBERS
 from controller.features.alerts.audit_export import encode_audit_entry
 from controller.features.alerts.syslog import MAX_MESSAGE_BYTES
 from controller.features.audit import api
@@ -24,6 +23,7 @@ from controller.fleet.commands.messages import get_delivery_key
 from controller.fleet.state_view import timestamp
 from federation.events.aspects import AUDIT, INVENTORY
 from federation.events.identifiers import Key
+from federation.limits.bindings import MAX_MEMBERS
 from federation.state import applied
 from souverix.cli.exit_codes import ExitCode
 from souverix.cli.output.times import parse_day

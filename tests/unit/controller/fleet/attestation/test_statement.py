@@ -6,8 +6,9 @@ from collections.abc import Callable
 import pytest
 from google.protobuf.message import DecodeError
 
-from controller.fleet.attestation.statement import MAX_EVENTS, MAX_REGISTERS, StatementRejected, verify_statement
+from controller.fleet.attestation.statement import MAX_EVENTS, StatementRejected, verify_statement
 from controller.pki.signing import Ed25519Signer
+from federation.limits.attestation import MAX_REGISTERS
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import Attester, extend_register, statement_message
 from souverix.trust.keys import Ed25519Verifier

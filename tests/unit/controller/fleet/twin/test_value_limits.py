@@ -5,15 +5,9 @@ from typing import Any
 
 import pytest
 
-from controller.fleet.twin.value_limits import (
-    FOREVER_MS,
-    MAX_VALUE_LIMITS,
-    NEVER_MS,
-    check_value_limits,
-    format_limit,
-    limit_deadline_ms,
-)
+from controller.fleet.twin.value_limits import FOREVER_MS, NEVER_MS, format_limit, limit_deadline_ms
 from federation.errors import InvalidWrite
+from federation.limits.policies import MAX_VALUE_LIMITS, check_value_limits
 from souverix.v1 import policy_pb2
 
 DAY = timedelta(days=1)
