@@ -1,6 +1,7 @@
 """RBAC roles and their hierarchy."""
 
 from controller.fleet.skew.enums import OpenEnum
+from souverix.role_hierarchy import includes_role
 from souverix.v1 import options_pb2
 
 
@@ -24,21 +25,14 @@ class Role(OpenEnum):
     PORT_FORWARDER = options_pb2.ROLE_PORT_FORWARDER
 
     def includes(self, other: Role) -> bool:
-        """Returns whether this role has all permissions of `other`.
-
-        The roles from viewer to fleet-admin form a hierarchy. The remaining roles are independent.
-        """
-        if self in _HIERARCHY and other in _HIERARCHY:
-            return _HIERARCHY.index(self) >= _HIERARCHY.index(other)
-        return other in (self, Role.ANYBODY)
+        """Returns whether this role has all permissions of `other`."""
+        return includes_role(self, other)
 
     @property
     def label(self) -> str:
         """The user-facing role name, such as "domain-admin"."""
         return self.name.lower().replace("_", "-")
 
-
-_HIERARCHY = (Role.VIEWER, Role.AUDITOR, Role.OPERATOR, Role.DOMAIN_ADMIN, Role.FLEET_ADMIN)
 
 #: Roles that bindings can grant.
 BINDABLE_ROLES = tuple(role for role in Role if role is not Role.ANYBODY)

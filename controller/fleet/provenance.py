@@ -24,7 +24,8 @@ from federation.events.aspects import EXISTENCE
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
 from federation.events.invalid_values import MAX_SECONDS
-from federation.events.merge import Siblings, conflicting_writes
+from federation.events.merge import Siblings
+from federation.fields.values import conflicting_writes
 from federation.writes.proposal import Proposal
 from souverix.field_paths import changed_fields, encode_fields
 from souverix.internal.v1.event_pb2 import Provenance

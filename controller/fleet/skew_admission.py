@@ -22,7 +22,7 @@ from federation.errors import VersionSkew
 from federation.events.aspects import DECLARED, EXISTENCE, PLACEMENT
 from federation.events.features import FIRST_LEVEL, Feature, get_aspect_level, list_event_features
 from federation.events.identifiers import Key, Lane
-from federation.events.merge import pick_winner
+from federation.fields.values import read_value
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal, Savepoint
 from federation.writes.transfers import authority_key
@@ -144,7 +144,7 @@ def _iter_changes(proposal: Proposal, savepoint: Savepoint) -> Iterator[_Change]
             continue
         # A new resource inherits nothing from a deleted one with the same ID.
         is_update = siblings and Key(key.domain, key.subject, EXISTENCE) not in replaced
-        old = list_event_features(pick_winner(key, siblings, proposal.state.rank)) if is_update else []
+        old = list_event_features(read_value(key, siblings, proposal.state.rank)) if is_update else []
         new = list_event_features(write)
         if old or new:
             yield _Change(key, old, new)

@@ -17,7 +17,8 @@ from federation.events.aspects import EXISTENCE
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key, as_key
-from federation.events.merge import Siblings, conflicting_writes, pick_winner
+from federation.events.merge import Siblings
+from federation.fields.values import conflicting_writes, is_concurrent, read_value
 from federation.rules.authority import AuthorityTable
 from federation.rules.streams import get_own_stream
 from federation.state.conflicts import ConflictLedger
@@ -190,7 +191,7 @@ def compute_resource_etag(state_view: StateView, values: Sequence[tuple[Key, Sib
         parts.append(aspect)
         if siblings:
             parts.extend(sorted(map(_get_event_id, siblings)))
-            parts.append(_get_event_id(pick_winner(key, siblings, committed_state(state_view).rank)))
+            parts.append(_get_event_id(read_value(key, siblings, committed_state(state_view).rank)))
     text = f"{domain}/{subject}:{';'.join(parts)}"
     return hashlib.sha256(text.encode()).hexdigest()[:ETAG_DIGITS]
 
@@ -202,7 +203,9 @@ def _get_event_id(write: Write) -> str:
 def find_conflicted_aspects(state_view: StateView, values: Sequence[tuple[Key, Siblings]]) -> list[str]:
     """Returns the aspects that have conflicting values."""
     rank = committed_state(state_view).rank
-    return [key.aspect for key, siblings in values if len(siblings) > 1 and conflicting_writes(key, siblings, rank)]
+    return [
+        key.aspect for key, siblings in values if is_concurrent(siblings) and conflicting_writes(key, siblings, rank)
+    ]
 
 
 def is_unconfirmed(state_view: StateView, domain: str, write: Write) -> bool:
@@ -214,8 +217,7 @@ def select_winners(state_view: StateView, values: Sequence[tuple[Key, Siblings]]
     """Returns the winning write of every aspect that has a value."""
     rank = committed_state(state_view).rank
     winners: dict[Aspect, Any] = {
-        key.aspect: siblings[0] if len(siblings) == 1 else pick_winner(key, siblings, rank)
-        for key, siblings in filter(itemgetter(1), values)
+        key.aspect: read_value(key, siblings, rank) for key, siblings in filter(itemgetter(1), values)
     }
     return winners
 

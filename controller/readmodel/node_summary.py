@@ -86,6 +86,7 @@ from federation.events.aspects import (
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
 from federation.events.invalid_values import remove_invalid
+from federation.fields.values import is_concurrent
 from federation.state.scan import StateScan
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import node_pb2, observation_pb2
@@ -399,7 +400,7 @@ def observed_fields(state_view: StateScan, domain: str, subject: str, limits: Do
     """
     winners: Any = {}
     for aspect, siblings in state_view.aspects(domain, subject).items():
-        if len(siblings) > 1:
+        if is_concurrent(siblings):
             return None
         if aspect in _NODE_ASPECTS:
             winners[aspect] = siblings[0]

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 from controller.errors.exceptions import JournalClosed, JournalError, JournalOverloaded, WriteOutcomeUnknown
 from controller.eventlog.errors import CommitTooLarge, Fenced, HeadMoved, LogError, LogRequestRejected, LogUnavailable
 from controller.eventlog.port import MAX_COMMIT_BYTES, Head, Leadership, Log
+from controller.fleet.skew.stamping import build_stamping_check
 from controller.replica.concurrent_clients import ConcurrentClients
 from controller.replica.epoch_nonce import EpochNonce
 from controller.scheduling.tasks import cancel_and_wait
@@ -35,6 +36,7 @@ from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2
 from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
+from souverix.v1.build_pb2 import Build
 
 _log = logging.getLogger(__name__)
 
@@ -125,7 +127,9 @@ class Journal:
         on_applied: Callable[[AppliedCommit, event_pb2.Commit, int], RebuildRequired | None],
         telemetry: Telemetry = NOOP_TELEMETRY,
         parent_ms: Callable[[], int | None] = lambda: None,
+        get_own_build: Callable[[], Build | None] = lambda: None,
     ) -> None:
+        self._get_own_build = get_own_build
         self.identity = identity
         self.head = head
         self.clock = HybridClock(state.clock)
@@ -259,7 +263,13 @@ class Journal:
     async def _commit_next(self) -> None:
         """Batches the queued requests into one commit, appends and applies it, and completes the requests."""
         proposal = Proposal(
-            self._state, self.identity, self.clock, self._signer, time.time_ns() // 1_000_000, self._parent_ms()
+            self._state,
+            self.identity,
+            self.clock,
+            self._signer,
+            time.time_ns() // 1_000_000,
+            self._parent_ms(),
+            build_stamping_check(self._state, self._get_own_build()),
         )
         await self._fill_proposal(proposal)
         self._last_batch_size = len(self._in_flight)

@@ -641,6 +641,7 @@ class Replica:
             lambda applied, commit, size_bytes: self._on_applied(applied, commit, size_bytes, journal.head),
             self.telemetry,
             self.steady_clock.parent_ms,
+            lambda: self.controller_build,
         )
         if not await publish_replacement(self.state, self.signer.store, journal):
             return

@@ -5,7 +5,7 @@ it.
 """
 
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
@@ -29,6 +29,8 @@ from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Aspect, Key, StreamId
 from federation.events.merge import compute_conflict_id
 from federation.events.names import format_event_name
+from federation.fields.documents import Path
+from federation.fields.values import closes_conflict
 from federation.rules.authority import WriteDecision, WriteRoute
 from federation.state.requests import request_digest
 from federation.state.state import FederationState
@@ -99,10 +101,13 @@ class WriteContext(NamedTuple):
     #: Checks the events since a savepoint for version skew. Like `check_rules`, it lets items fail individually.
     check_skew: Callable[[Savepoint], object] = lambda _: None
 
-    def write[B](self, domain: str, subject: str, aspect: Aspect[B], body: B) -> Write[B]:
+    def write[B](
+        self, domain: str, subject: str, aspect: Aspect[B], body: B, *, decides: Collection[Path] = ()
+    ) -> Write[B]:
         """Drafts an event, attributed to this request, that sets `aspect` of `subject` in `domain` to `body`.
 
-        Raises `ManualChangeProtected` if the client is `apply` and the event would overwrite a manual change.
+        See `Proposal.write` for `decides`. Raises `ManualChangeProtected` if the client is `apply` and the event would
+        overwrite a manual change.
         """
         provenance = self.author and derive_provenance(self.proposal, Key(domain, subject, aspect), body, self.author)
         return self.proposal.write(
@@ -115,6 +120,7 @@ class WriteContext(NamedTuple):
             request_digest=self.request_digest,
             unconfirmed=self.unconfirmed,
             provenance=provenance,
+            decides=decides,
         )
 
 
@@ -244,7 +250,7 @@ class Writer:
             async for domain, write in iter_in_slices(self._iter_writes(commits[:1])):
                 if write.principal == principal and (receipt := receipts.get(write.request_id)) is not None:
                     receipt.unconfirmed |= write.unconfirmed
-                    if write.resolves:
+                    if closes_conflict(write):
                         receipt.closed_conflicts.append(_build_closed_conflict(domain, write))
 
     def _iter_writes(self, commits: Iterable[Commit]) -> Iterator[tuple[str, Write]]:
@@ -360,7 +366,7 @@ class Writer:
         details |= check_skew(savepoint)
         drafts = proposal.drafts_since(savepoint)
         closed_conflicts = tuple(
-            _build_closed_conflict(stream.domain, write) for stream, write in drafts if write.resolves
+            _build_closed_conflict(stream.domain, write) for stream, write in drafts if closes_conflict(write)
         )
         # Only the last sequence number of each stream is needed: it covers those before it.
         positions = tuple({stream: write.sequence for stream, write in drafts}.items())

@@ -46,7 +46,8 @@ from federation.events.causality import has_seen
 from federation.events.chain import is_pruned
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Dot, Key, StreamId
-from federation.events.merge import Siblings, conflicting_writes, pick_winner
+from federation.events.merge import Siblings
+from federation.fields.values import read_value
 from federation.rules.authority import AuthorityTable
 from federation.state.conflicts import ConflictLedger
 from federation.state.retirement import retirement_key
@@ -264,7 +265,7 @@ class HistoricalView:
     def winner[B](self, key: Key[B]) -> Write[B] | None:
         """Returns a key's winning value at the view's time, using the current ranking rules."""
         siblings = self.siblings(key)
-        return pick_winner(key, siblings, self.state.rank) if siblings else None
+        return read_value(key, siblings, self.state.rank) if siblings else None
 
 
 async def read_past_nodes(
@@ -385,7 +386,7 @@ def _rebuild_conflicts(
         recorded_ms = reader.time_ms(record) if key in siblings else None
         if recorded_ms is not None and recorded_ms <= time_ms:
             conflicts.recorded[conflict_id] = (key, write)
-            conflicts.record_concurrent(key, conflicting_writes(key, siblings[key], state.rank))
+            conflicts.record_concurrent(key, siblings[key], state.rank)
     return conflicts
 
 
@@ -415,7 +416,7 @@ async def _read_past_authority(
         key = Key(domain, f"domains/{domain}", AUTHORITY)
         siblings = await read_past_siblings(reader, key, time_ms)
         if siblings:
-            table.put(pick_winner(key, siblings, state.rank).body())
+            table.put(read_value(key, siblings, state.rank).body())
         elif current_record is not None and not current_record.parent and not state.siblings(key):
             table.put(current_record)
     return table

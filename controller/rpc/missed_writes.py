@@ -16,6 +16,7 @@ from controller.scheduling.sliced_scan import iter_in_slices
 from federation.events.codec import Write
 from federation.events.identifiers import Key, StreamId
 from federation.events.merge import Siblings
+from federation.fields.values import is_concurrent
 from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
 
@@ -72,7 +73,7 @@ class MissedWrites:
         ]
 
     def _has_changed(self, domain: str, siblings: Siblings) -> bool:
-        if len(siblings) > 1 and self._winners_may_differ:
+        if self._winners_may_differ and is_concurrent(siblings):
             return True
         return any(
             self._is_new(domain, write) or (write.unconfirmed and domain in self._confirmed_domains)

@@ -83,6 +83,8 @@ class Write[B = Any](NamedTuple):
     raw: bytes
     #: Digest of the originating request's method and content, or empty if the write did not come from a request.
     request_digest: bytes = b""
+    #: True if the event carries overruled changes, so that its key has an open conflict (see `federation.fields.join`).
+    has_overruled: bool = False
 
     @property
     def dot(self) -> Dot:
@@ -195,7 +197,7 @@ class EventDecoder:
             bool(rare_fields.context),
             bool(rare_fields.request_id or rare_fields.request_digest),
         )
-        can_use_fast_path = not (rare_fields.resolves or rare_fields.unconfirmed)
+        can_use_fast_path = not (rare_fields.resolves or rare_fields.unconfirmed or rare_fields.has_overruled)
         writes: list[Write | None] = []
         term: Term = ()
         term_list: list[int] = []
@@ -223,6 +225,7 @@ class EventDecoder:
                 EMPTY_CONTEXT,
                 encoded_event,
                 event.request_digest if has_request else b"",
+                False,
             )
             writes.append(_new(Write, fields))
         return writes
@@ -263,6 +266,7 @@ class EventDecoder:
                 self._decode_dots(resolves) if resolves else EMPTY_CONTEXT,
                 raw,
                 event.request_digest,
+                event.has_overruled,
             )
         )
 
@@ -319,6 +323,8 @@ def encode_event(
     last_write_wins: bool = False,
     is_master: bool = True,
     provenance: event_pb2.Provenance | None = None,
+    stamps: event_pb2.FieldStamps | None = None,
+    has_overruled: bool = False,
 ) -> bytes:
     """Serializes a new event. The arguments correspond to the fields of `Event`.
 
@@ -344,6 +350,9 @@ def encode_event(
         header.moved_from.CopyFrom(moved_from)
     if provenance is not None:
         header.provenance.CopyFrom(provenance)
+    if stamps is not None:
+        header.stamps.CopyFrom(stamps)
+        header.has_overruled = has_overruled
     # The default order of map entries differs between processes, which would make simulations irreproducible.
     prefix: bytes = header.SerializeToString(deterministic=True)
     # Only control values have digests that other controllers recompute, and reports are on the hot path.
@@ -357,6 +366,8 @@ def with_context(raw: bytes, origin: Origin, context: CausalContext, resolves: C
     del event.context[:]
     del event.resolves[:]
     event.own_seen = 0
+    if event.stamps.follows_merge:
+        event.stamps.follows_merge = False
     _set_context(event, origin, context)
     event.resolves.extend(dot_to_message(dot) for dot in resolves)
     return serialize_canonical(event)

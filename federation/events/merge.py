@@ -9,11 +9,12 @@ For example, controllers A and B both have write A1, and then write to the same 
     write  context    siblings after the merge
     A1     {}         A1
     A2     {A1}       A2         A2 supersedes A1.
-    B1     {A1}       A2, B1     Neither has seen the other, so they conflict.
-    A3     {A2, B1}   A3         A3 has seen both, which resolves the conflict.
+    B1     {A1}       A2, B1     Neither has seen the other, so both remain.
+    A3     {A2, B1}   A3         A3 has seen both.
 
-While there are several siblings, readers see the one with the highest `Precedence`: the latest authority term, then the
-highest weight, then the latest timestamp. The origin and sequence number break ties.
+Among several siblings, the one with the highest `Precedence` wins: the latest authority term, then the highest weight,
+then the latest timestamp. The origin and sequence number break ties. Most resources that users edit apply this order to
+each field instead of the whole value, so readers call `federation.fields.values.read_value`.
 
 Grow-only aspects are the exception to the invariant: they keep every write, regardless of contexts. A write can also
 require a second citation, to defeat a forged context (`federation.events.aliases`).
@@ -25,7 +26,7 @@ specific to Souverix.
 
 import enum
 import hashlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from federation.events.aliases import supersedes
@@ -156,27 +157,26 @@ def find_win_reason(winner: Precedence, loser: Precedence) -> conflict_pb2.WinRe
     return conflict_pb2.WIN_REASON_TIE_BREAK
 
 
-def conflicting_writes(key: Key, siblings: Siblings, rank: Rank) -> Siblings:
-    """Returns the conflicting writes, winner first, or an empty tuple if there is no conflict.
-
-    A forwarded request can be executed twice, so only the highest-ranked write of each request is considered. Writes
-    with equal values do not conflict, because nothing is lost whichever wins.
-    """
+def find_differing_siblings(key: Key, siblings: Siblings, rank: Rank) -> Siblings:
+    """Returns the siblings, winner first, or an empty tuple if nothing is lost whichever of them wins."""
     if len(siblings) < 2 or not key.aspect.contested:
         return ()
     ranked_writes = sorted(
         siblings, key=lambda candidate: (*rank(key, candidate), candidate.origin, candidate.sequence), reverse=True
     )
-    seen_requests: set[tuple[str, str, bytes]] = set()
-    writes = []
-    for sibling in ranked_writes:
-        request = (sibling.principal, sibling.request_id, sibling.request_digest)
-        if sibling.request_id and request in seen_requests:
-            continue
-        seen_requests.add(request)
-        writes.append(sibling)
+    writes = tuple(drop_repeated_requests(ranked_writes))
     value = _comparable_value(writes[0])
-    return tuple(writes) if any(_comparable_value(write) != value for write in writes[1:]) else ()
+    return writes if any(_comparable_value(write) != value for write in writes[1:]) else ()
+
+
+def drop_repeated_requests(writes: Iterable[Write]) -> Iterator[Write]:
+    """Yields only the first write of each request, because a forwarded request can be executed twice."""
+    seen_requests: set[tuple[str, str, bytes]] = set()
+    for write in writes:
+        request = (write.principal, write.request_id, write.request_digest)
+        if not (write.request_id and request in seen_requests):
+            seen_requests.add(request)
+            yield write
 
 
 def _comparable_value(write: Write) -> Any:

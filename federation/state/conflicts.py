@@ -5,7 +5,10 @@ that this controller never had at the same time. In the second case, recording w
 A value that was already received and superseded will not arrive again, so the record lists it without its content.
 
 A record also covers any conflict between a subset of its values. This matters because, of three concurrent values,
-another controller may have seen any two first.
+another controller may have seen any two first. An open conflict always gets a record under its own ID, because users
+resolve it by that ID.
+
+Values that merge automatically are recorded in the same way, but their key has no open conflict.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -24,11 +27,18 @@ from federation.events.merge import (
     write_weight,
 )
 from federation.events.names import format_event_name
+from federation.fields.documents import format_path
+from federation.fields.join import merge_fields
+from federation.fields.values import closes_conflict, conflicting_writes, find_merged_writes
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import conflict_pb2
 
 #: Maximum total size of the values in a conflict record. It keeps the record well below the event size limit.
 MAX_RECORDED_VALUES_BYTES = 192 * 1024
+
+#: Maximum number of fields that a conflict record names, and the length to which each name is truncated.
+MAX_RECORDED_FIELDS = 100
+_MAX_FIELD_CHARS = 120
 
 
 @dataclass(slots=True)
@@ -64,17 +74,23 @@ class ConflictLedger:
         self._unrecorded_by_key: dict[Key, set[str]] = {}
         self._recorded_dots: dict[Key, list[frozenset[Dot]]] = {}
 
-    def record_concurrent(self, key: Key, concurrent_writes: Siblings) -> None:
-        """Updates a key's conflict after a merge. An empty `concurrent_writes` means that the conflict has ended."""
-        if not concurrent_writes:
+    def record_concurrent(self, key: Key, siblings: Siblings, rank: Rank) -> None:
+        """Updates a key's conflict after its siblings have changed."""
+        sides = conflicting_writes(key, siblings, rank)
+        writes = sides or find_merged_writes(key, siblings, rank)
+        conflict_id = compute_conflict_id(key, tuple(write.dot for write in writes))
+        previous_id = self.open_keys.get(key, "")
+        if sides:
+            self.open_keys[key] = conflict_id
+        else:
             self.open_keys.pop(key, None)
-            return
-        by_dot = {write.dot: write for write in concurrent_writes}
-        conflict_id = compute_conflict_id(key, tuple(by_dot))
-        self.open_keys[key] = conflict_id
-        conflict = self._get_or_create(key, conflict_id, tuple(by_dot))
-        if conflict is not None:
-            conflict.siblings.update(by_dot)
+        closed = self.unrecorded.get(previous_id) if previous_id != conflict_id else None
+        if closed and self._is_covered(key, closed.dots):
+            self._remove_unrecorded(closed)
+        # The sides of a field conflict are derived from the siblings, and may have the IDs of earlier writes.
+        by_dot = {write.dot: write for write in (siblings if merge_fields(key, siblings, rank) else writes)}
+        if writes and (conflict := self._get_or_create(key, conflict_id, tuple(by_dot))):
+            conflict.siblings.update((dot, by_dot[dot]) for dot in conflict.dots if dot in by_dot)
 
     def record_resolution(
         self, key: Key, write: Write, siblings: Siblings, was_applied: Callable[[Key, Dot], bool]
@@ -87,6 +103,10 @@ class ConflictLedger:
         conflict_id = compute_conflict_id(key, write.resolves)
         if conflict_id in self.unrecorded:
             return
+        current_dots = {sibling.dot for sibling in siblings}
+        is_incomplete = any(dot not in current_dots and was_applied(key, dot) for dot in write.resolves)
+        if is_incomplete and not closes_conflict(write):
+            return  # The write that replaced the missing value has been merged and recorded instead.
         conflict = self._get_or_create(key, conflict_id, write.resolves)
         if conflict is None:
             return
@@ -132,7 +152,8 @@ class ConflictLedger:
         recorded_dots = frozenset(dots)
         self._recorded_dots.setdefault(key, []).append(recorded_dots)
         for unrecorded_id in list(self._unrecorded_by_key.get(key, ())):
-            if unrecorded_id == conflict_id or recorded_dots.issuperset(self.unrecorded[unrecorded_id].dots):
+            is_covered = recorded_dots.issuperset(self.unrecorded[unrecorded_id].dots)
+            if unrecorded_id == conflict_id or (is_covered and unrecorded_id != self.open_keys.get(key)):
                 self._remove_unrecorded(self.unrecorded[unrecorded_id])
 
     def restore_unrecorded(self, conflict: UnrecordedConflict) -> None:
@@ -145,15 +166,16 @@ class ConflictLedger:
 
     def _get_or_create(self, key: Key, conflict_id: str, dots: Collection[Dot]) -> UnrecordedConflict | None:
         """Gets or creates the unrecorded conflict between `dots`. Returns None if a record already covers them."""
-        if conflict_id in self.recorded or any(
-            recorded_dots.issuperset(dots) for recorded_dots in self._recorded_dots.get(key, ())
-        ):
+        if conflict_id in self.recorded or (conflict_id != self.open_keys.get(key) and self._is_covered(key, dots)):
             return None
         conflict = self.unrecorded.get(conflict_id)
         if conflict is None:
             conflict = self.unrecorded[conflict_id] = UnrecordedConflict(key, conflict_id, tuple(sorted(dots)))
             self._unrecorded_by_key.setdefault(key, set()).add(conflict_id)
         return conflict
+
+    def _is_covered(self, key: Key, dots: Collection[Dot]) -> bool:
+        return any(recorded_dots.issuperset(dots) for recorded_dots in self._recorded_dots.get(key, ()))
 
     def _remove_unrecorded(self, conflict: UnrecordedConflict) -> None:
         del self.unrecorded[conflict.conflict_id]
@@ -174,8 +196,8 @@ class ConflictLedger:
 
 
 def build_conflict_values(key: Key, writes: Iterable[Write], rank: Rank) -> list[records_pb2.RecordedValue]:
-    """Converts concurrent writes to conflict record entries, winner first."""
-    ranked_writes = sorted(((rank(key, write), write) for write in writes), reverse=True)
+    """Converts the values of a conflict, which must be ordered winner first, to conflict record entries."""
+    ranked_writes = [(rank(key, write), write) for write in writes]
     return [
         records_pb2.RecordedValue(
             controller=write.origin.controller,
@@ -222,14 +244,20 @@ def build_conflict_record(conflict: UnrecordedConflict, rank: Rank, *, resolved:
     controller, incarnation and sequence number.
     """
     key = conflict.key
+    writes = tuple(sorted(conflict.siblings.values(), key=lambda write: (rank(key, write), write.dot), reverse=True))
+    merge = None if conflict.unavailable - conflict.siblings.keys() else merge_fields(key, writes, rank)
     record = records_pb2.ConflictRecord(
         conflict_id=conflict.conflict_id,
         domain=key.domain,
         subject=key.subject,
         aspect=key.aspect,
-        siblings=build_conflict_values(key, conflict.siblings.values(), rank),
+        siblings=build_conflict_values(key, merge.sides if merge and merge.sides else writes, rank),
         resolved_when_recorded=resolved,
     )
+    if merge:
+        record.merged = not merge.sides
+        record.fields.extend(format_path(path)[:_MAX_FIELD_CHARS] for path in merge.paths[:MAX_RECORDED_FIELDS])
+        record.protected = any(field_conflict.is_protection for field_conflict in merge.conflicts)
     for dot in conflict.dots:
         if dot not in conflict.siblings:
             record.siblings.add(

@@ -79,8 +79,8 @@ def merge_fast_path(
     aspects: Aspects
     values: Siblings
     for write in writes:
-        (_, sequence, _, subject, aspect, _, write_term, request_id, _, unconfirmed, resolves, raw, _) = write
-        if write_term != term or unconfirmed or resolves or aspect in CORE_ASPECTS:
+        (_, sequence, _, subject, aspect, _, write_term, request_id, _, unconfirmed, resolves, raw, _, is_open) = write
+        if write_term != term or unconfirmed or resolves or is_open or aspect in CORE_ASPECTS:
             yield write
             term = state.authority.get_term(domain)
             continue
@@ -101,7 +101,7 @@ def merge_fast_path(
             values, is_reported, previous_checksum = (write,), False, 0
         else:
             values = merge(previous, write)
-            if values is previous or len(values) + len(previous) > 2:
+            if values is previous or len(values) + len(previous) > 2 or previous[0].has_overruled:
                 yield write
                 continue
             [replaced] = previous

@@ -4,7 +4,8 @@ from collections.abc import Iterable
 
 from federation.events.codec import Write
 from federation.events.identifiers import Key
-from federation.events.merge import Siblings, pick_winner
+from federation.events.merge import Siblings
+from federation.fields.values import read_value
 from federation.state.state import FederationState
 from federation.state.table import Aspects
 
@@ -42,4 +43,4 @@ class StateScan:
     def winner[B](self, key: Key[B]) -> Write[B] | None:
         """Returns the key's winning write, or None if it was never written."""
         siblings = self.siblings(key)
-        return pick_winner(key, siblings, self.state.rank) if siblings else None
+        return read_value(key, siblings, self.state.rank) if siblings else None

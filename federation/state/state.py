@@ -39,7 +39,8 @@ from federation.events.incarnations import (
     move_to_generation,
     without_placeholder,
 )
-from federation.events.merge import Precedence, Siblings, Weight, conflicting_writes, merge, pick_winner, write_weight
+from federation.events.merge import Precedence, Siblings, Weight, merge, write_weight
+from federation.fields.values import is_concurrent, read_value
 from federation.rules.acceptance import BATCH_DECISION_ASPECTS, CONTEXT_UNKNOWN, adopt_genesis, check_granting_write
 from federation.rules.authority import AuthorityTable
 from federation.rules.evidence import RejectedBatches
@@ -149,11 +150,12 @@ class FederationState:
     # Queries.
 
     def winner[B](self, key: Key[B]) -> Write[B] | None:
-        """Returns the winning write of a key, or None if the key was never written."""
+        """Returns the current value of a key, or None if the key was never written. See `read_value`."""
         siblings = self.siblings(key)
         if not siblings:
             return None
-        return siblings[0] if len(siblings) == 1 else pick_winner(key, siblings, self.rank)
+        first = siblings[0]
+        return first if len(siblings) == 1 and not first.has_overruled else read_value(key, siblings, self.rank)
 
     def rank(self, key: Key, write: Write) -> Precedence:
         """Returns the precedence of a write among the concurrent values of its key."""
@@ -495,8 +497,8 @@ class FederationState:
             if siblings[-1] is not write:
                 self.conflicts.record_superseded(key, write)
             aspects[aspect] = siblings
-            if len(previous) > 1 or len(siblings) > 1:
-                self.conflicts.record_concurrent(key, conflicting_writes(key, siblings, self.rank))
+        if is_concurrent(previous or ()) or is_concurrent(aspects[aspect]):
+            self.conflicts.record_concurrent(key, aspects[aspect], self.rank)
         self.digests.replace_values(key, previous or (), aspects[aspect])
         if write.resolves:
             self.conflicts.record_resolution(key, write, previous or (), self._is_applied)

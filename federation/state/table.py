@@ -18,6 +18,7 @@ from federation.events.aspects import ACTUAL_STATE
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key, as_key
 from federation.events.merge import Siblings
+from federation.fields.values import is_concurrent
 from federation.state.commands import COMMAND_PREFIX, CommandTable
 
 #: The current values of one subject in one domain, by aspect.
@@ -226,7 +227,7 @@ class SubjectTable:
         aspects = self.get_if_hot(domain, subject)
         if aspects is None:
             return self.mark(domain, subject) is not None
-        if any(len(siblings) > 1 for siblings in aspects.values()):
+        if any(map(is_concurrent, aspects.values())):
             return False
         self._by_domain[domain][subject] = mark
         return True

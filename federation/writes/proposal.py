@@ -8,14 +8,14 @@ and reverts to it if the request is rejected. It then builds the commit, appends
 append fails, the proposal is discarded.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from google.protobuf.message import DecodeError
 
 from federation.errors import InvalidWrite
 from federation.events.aliases import find_alias, protect, supersedes
-from federation.events.aspects import AUDIT, AUTHORITY, DECLARED, GENESIS
+from federation.events.aspects import AUDIT, AUTHORITY, DECLARED, EXISTENCE, GENESIS
 from federation.events.causality import CausalContext
 from federation.events.chain import EPOCH_NONCE_BYTES, Signer, build_signed_batches
 from federation.events.clock import HybridClock
@@ -30,7 +30,10 @@ from federation.events.codec import (
 )
 from federation.events.identifiers import Aspect, Dot, Identity, Key, Lane, StreamId, as_key
 from federation.events.incarnations import FIRST_INCARNATION
-from federation.events.merge import Siblings, conflicting_writes, context_after, merge, pick_winner
+from federation.events.merge import Siblings, context_after, merge
+from federation.fields.documents import EVERY_FIELD, STAMPED_ASPECTS, Path
+from federation.fields.restamp import stamp_write
+from federation.fields.values import conflicting_writes, find_merged_writes, is_concurrent, read_value
 from federation.rules.key_proofs import sign_endorsement
 from federation.rules.streams import ReceivedBatch, get_own_stream
 from federation.state.backlog_holds import BacklogHolds, holds_to_message
@@ -116,6 +119,8 @@ class Proposal:
 
     `wall_ms` is the local time, and `parent_ms` is the parent's time if it is connected. Timestamps use the earlier of
     the two, so that the parent does not have to cap every commit from a controller whose clock is ahead.
+
+    `may_stamp` returns whether all recipients of a domain's events merge by field (see `federation.fields`).
     """
 
     def __init__(
@@ -126,8 +131,10 @@ class Proposal:
         signer: Signer,
         wall_ms: int,
         parent_ms: int | None = None,
+        may_stamp: Callable[[str], bool] = lambda _: False,
     ) -> None:
         self.state = state
+        self.may_stamp = may_stamp
         self.identity = identity
         self.wall_ms = wall_ms
         self._clock_ms = wall_ms if parent_ms is None else min(wall_ms, parent_ms)
@@ -201,11 +208,9 @@ class Proposal:
         return siblings if siblings is not None else self.state.siblings(key)
 
     def winner[B](self, key: Key[B]) -> Write[B] | None:
-        """Returns the winning write of a key, including this commit's local writes, or None."""
+        """Returns the current value of a key, including this commit's local writes, or None. See `read_value`."""
         siblings = self.siblings(key)
-        if not siblings:
-            return None
-        return siblings[0] if len(siblings) == 1 else pick_winner(key, siblings, self.state.rank)
+        return read_value(key, siblings, self.state.rank) if siblings else None
 
     def tick(self) -> int:
         """Returns a new HLC timestamp, which is later than that of every event in the log."""
@@ -250,6 +255,7 @@ class Proposal:
         context: CausalContext | None = None,
         last_write_wins: bool | None = None,
         provenance: event_pb2.Provenance | None = None,
+        decides: Collection[Path] = (),
     ) -> Write[B]:
         """Stages an event and returns it. By default it supersedes the key's values, unless the aspect is grow-only.
 
@@ -265,10 +271,12 @@ class Proposal:
             report: For a node report, the event's `report_source`, `report_sequence` and `report_paid_until_ms`.
             moved_from: The original event, if this is a copy from another domain.
             hlc: The HLC timestamp. Defaults to the current time.
-            context: The causal context. Defaults to all current values of the key.
+            context: The causal context. Defaults to all current values of the key. An event with another context is
+                not stamped, because it is not based on the current value.
             last_write_wins: Overrides the domain's conflict strategy, for an event that represents an earlier one.
             provenance: The manual changes in `body`, if the resource is managed as a file. An authority record
                 keeps its previous provenance by default, because joins and transfers do not change its settings.
+            decides: The paths under which contested fields count as changed even if their values stay the same.
 
         Raises:
             SigningKeyNotActive: If this controller cannot currently sign events.
@@ -281,7 +289,16 @@ class Proposal:
         siblings: Siblings = self.siblings(key) if aspect != AUDIT else ()
         sequence = self._next_sequences.get(stream) or self.state.received(stream) + 1
         causal_context = self._build_context(key, siblings, sequence, context)
-        resolves = self._resolved_dots(key, siblings, causal_context) if len(siblings) > 1 else ()
+        stamps, has_overruled = None, False
+        if aspect in STAMPED_ASPECTS and context is None and self.may_stamp(domain):
+            if is_concurrent(siblings) and self._is_deleted(domain, subject):
+                decides = EVERY_FIELD  # A new resource inherits no conflict from a deleted one with the same ID.
+            stamps, has_overruled = stamp_write(key, siblings, self.state.rank, body, decides)
+        resolves: CausalContext = ()
+        if is_concurrent(siblings) and not has_overruled:
+            resolves = self._resolved_dots(key, siblings, causal_context)
+            if stamps is not None and (merged_writes := find_merged_writes(key, siblings, self.state.rank)):
+                resolves, stamps.follows_merge = tuple(sorted(write.dot for write in merged_writes)), True
         term = self._terms.get(domain) or self.state.authority.get_term(domain)
         if hlc is None:
             hlc = self.tick()
@@ -309,6 +326,8 @@ class Proposal:
             last_write_wins=last_write_wins,
             is_master=self.state.authority.is_master_of_record(self._origin.controller, domain),
             provenance=provenance,
+            stamps=stamps,
+            has_overruled=has_overruled,
         )
         if len(encoded_event) > MAX_EVENT_BYTES:
             raise InvalidWrite(
@@ -335,6 +354,7 @@ class Proposal:
                 resolves,
                 encoded_event,
                 request_digest,
+                has_overruled,
             )
         )
         request = self.request_mark if report is None else None
@@ -345,6 +365,10 @@ class Proposal:
         if stream.lane is Lane.CONTROL:
             self._track_control_write(domain, aspect, body)
         return write
+
+    def _is_deleted(self, domain: str, subject: str) -> bool:
+        existence = EXISTENCE.read(self.state, domain, subject)
+        return existence is not None and not existence.exists
 
     def _build_context(
         self, key: Key, siblings: Siblings, sequence: int, context: CausalContext | None
@@ -459,7 +483,8 @@ class Proposal:
         )
         sequence = self._next_sequences.get(new_stream) or self.state.received(new_stream) + 1
         context = self._build_context(key, siblings, sequence, context)
-        resolves = self._resolved_dots(key, siblings, context) if len(siblings) > 1 else ()
+        is_closing = is_concurrent(siblings) and not dropped_write.has_overruled
+        resolves = self._resolved_dots(key, siblings, context) if is_closing else ()
         encoded_event = with_context(dropped_write.raw, self._origin, context, resolves)
         write = dropped_write._replace(
             origin=self._origin, sequence=sequence, context=context, resolves=resolves, raw=encoded_event

@@ -10,7 +10,7 @@ from federation.events.causality import covers
 from federation.events.clock import MAX_AHEAD_MS, ms_to_hlc
 from federation.events.codec import Term, Write
 from federation.events.identifiers import Aspect, Dot, Key, Lane, Origin, StreamId
-from federation.events.merge import conflicting_writes
+from federation.fields.values import conflicting_writes
 from federation.rules.restrictions import decision_stream
 from federation.state.deletions import VALUE_ASPECTS
 from federation.state.name_collisions import is_blocked_by_collision

@@ -29,14 +29,8 @@ from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Key
 from federation.events.invalid_values import remove_invalid
-from federation.events.merge import (
-    WIN_EXPLANATIONS,
-    Siblings,
-    compute_conflict_id,
-    compute_etag,
-    conflicting_writes,
-    pick_winner,
-)
+from federation.events.merge import WIN_EXPLANATIONS, Siblings, compute_conflict_id, compute_etag, pick_winner
+from federation.fields.values import conflicting_writes
 from federation.state.applied import AppliedCommit
 from federation.state.conflicts import build_conflict_values, format_value_event_name, get_recorded_win_reason
 from federation.state.state import FederationState

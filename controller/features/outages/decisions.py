@@ -19,7 +19,7 @@ from controller.rpc.history import HistoricalEvent, HistoryReader
 from federation.events.aspects import AUDIT, COMMAND_CANCEL, EXISTENCE, REVOCATION
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Lane, StreamId
-from federation.events.merge import pick_winner
+from federation.fields.values import read_value
 from souverix.trust.principals import is_member
 from souverix.v1 import audit_pb2, outage_pb2
 
@@ -140,7 +140,7 @@ class DecisionReader:
         writes = [event.write for event in earlier_events if event is not None]
         is_old_value_known = len(writes) == len(earlier_events)
         old_value = (
-            pick_winner(key, merge_writes(writes), self._state.rank).body() if writes and is_old_value_known else None
+            read_value(key, merge_writes(writes), self._state.rank).body() if writes and is_old_value_known else None
         )
         changes = changes_between(aspect, old_value, body)
         add_changes(

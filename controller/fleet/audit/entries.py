@@ -13,7 +13,8 @@ from federation.events import aspects
 from federation.events.aspects import AUDIT, DECLARED, EXISTENCE, PLACEMENT
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key, Lane
-from federation.events.merge import Siblings, pick_winner
+from federation.events.merge import Siblings
+from federation.fields.values import read_value
 from federation.writes.proposal import Proposal, Savepoint
 from souverix.internal.v1 import aspect_pb2
 from souverix.v1 import audit_pb2
@@ -226,7 +227,7 @@ def _diff_subject(
     existed = exists = True
     if EXISTENCE in old_values:
         key, siblings = Key(domain, subject, EXISTENCE), old_values[EXISTENCE]
-        existed = bool(siblings) and pick_winner(key, siblings, proposal.state.rank).body().exists
+        existed = bool(siblings) and read_value(key, siblings, proposal.state.rank).body().exists
         exists = key.require(proposal).exists
         old_values = old_values | {
             value_aspect: proposal.siblings(Key(domain, subject, value_aspect))
@@ -241,8 +242,7 @@ def _diff_subject(
     for aspect, values in old_values.items():
         old = None
         if values and existed:
-            rank = proposal.state.rank
-            old = pick_winner(Key(domain, subject, aspect), values, rank) if values[1:] else values[0]
+            old = read_value(Key(domain, subject, aspect), values, proposal.state.rank)
         new = aspect.read(proposal, domain, subject) if exists else None
         yield from changes_between(aspect, old and old.body(), new)
 

@@ -61,6 +61,7 @@ from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
 from federation.events.invalid_values import MAX_DURATION_SECONDS
 from federation.events.merge import Siblings
+from federation.fields.values import is_concurrent
 from federation.state.state import FederationState
 from federation.state.table import Aspects
 from souverix.internal.v1 import aspect_pb2, records_pb2
@@ -378,11 +379,7 @@ class NodeCache:
             # A revocation invalidates a held report without any write to the node.
             or cached_node.report is not select_latest_report(state, cached_node.winners)
         ):
-            if (
-                aspects is None
-                or located_node.placement.disputed
-                or any(len(siblings) > 1 for siblings in aspects.values())
-            ):
+            if aspects is None or located_node.placement.disputed or any(map(is_concurrent, aspects.values())):
                 # The winner among concurrent values depends on the current authority records, so do not cache the
                 # result.
                 fill_node(node, state, located_node, freshness)

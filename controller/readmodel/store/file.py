@@ -37,6 +37,7 @@ from controller.readmodel.store.ring_table import RingTable
 from federation.errors import CorruptStore
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from federation.events.codec import EventDecoder, Write
+from federation.fields.values import is_concurrent
 from federation.rules.packed_columns import Columns, unpack_columns
 from federation.state.commands import CommandRows
 from federation.state.table import Aspects
@@ -220,7 +221,7 @@ def is_evictable(domain: str, subject: str) -> bool:
 
 
 def _encode_subject(domain: str, subject: str, aspects: Aspects) -> _EncodedSubject:
-    has_conflict = any(len(siblings) > 1 for siblings in aspects.values())
+    has_conflict = any(map(is_concurrent, aspects.values()))
     is_pinned = has_conflict or not is_evictable(domain, subject)
     seed = subject_seed(domain, subject)
     if is_pinned:

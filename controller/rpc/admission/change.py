@@ -15,7 +15,8 @@ from controller.readmodel.live_columns import LiveColumns
 from controller.replica.writes import WriteContext
 from federation.events.codec import Write
 from federation.events.identifiers import Key
-from federation.events.merge import Siblings, pick_winner
+from federation.events.merge import Siblings
+from federation.fields.values import read_value
 from federation.writes.proposal import Proposal, Savepoint
 
 
@@ -36,7 +37,7 @@ class ProposalSnapshot:
     def winner[B](self, key: Key[B]) -> Write[B] | None:
         """Returns a key's winning write as of the savepoint, or None."""
         siblings = self.siblings(key)
-        return pick_winner(key, siblings, self.state.rank) if siblings else None
+        return read_value(key, siblings, self.state.rank) if siblings else None
 
 
 class RecordChange[B = Any](NamedTuple):

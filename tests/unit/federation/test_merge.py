@@ -15,12 +15,12 @@ from federation.events.merge import (
     Siblings,
     compute_conflict_id,
     compute_etag,
-    conflicting_writes,
     context_after,
     merge,
     pick_winner,
     write_weight,
 )
+from federation.fields.values import conflicting_writes
 from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.v1 import policy_pb2
 

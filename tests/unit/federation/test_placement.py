@@ -7,7 +7,7 @@ from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, EXISTENCE, PL
 from federation.events.clock import MAX_AHEAD_MS, hlc_to_ms
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Dot, Key
-from federation.events.merge import conflicting_writes
+from federation.fields.values import conflicting_writes
 from federation.writes.node_chains import LAST_EPOCH, find_placement_chains
 from federation.writes.pending_records import find_pending_timestamp_caps
 from federation.writes.placement import (

@@ -16,7 +16,7 @@ from controller.sync.bundle.resources import KINDS, Resource
 from federation.events.aspects import ARTIFACT, ARTIFACT_CONTENT, ARTIFACT_VERDICT, EXISTENCE
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
-from federation.events.merge import conflicting_writes
+from federation.fields.values import conflicting_writes
 from federation.state.deletions import find_lost_values
 from federation.state.state import FederationState
 from souverix.formatting import enum_name

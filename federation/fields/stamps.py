@@ -1,0 +1,218 @@
+"""Reads and writes `Event.stamps`, which say for each field of a value which write last changed it.
+
+A *change* is represented by a `Write` without a body. It has the ID and the precedence inputs of the original write, so
+timestamp caps and authority transfers apply to it as to any other write.
+
+Stamps are grouped by write. The first one also covers every field that has a value and that no stamp lists, so the
+event that creates a resource needs no stamp of its own.
+"""
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple
+
+from google.protobuf.message import DecodeError
+
+from federation.events.aliases import find_alias
+from federation.events.causality import has_seen
+from federation.events.codec import Write, as_write, context_from_messages, dot_to_message
+from federation.events.identifiers import Dot, Origin
+from federation.events.invalid_values import remove_invalid
+from federation.fields.documents import Document, Path, copy_field, digest_path, is_object, to_document
+from souverix.internal.v1.event_pb2 import Event, FieldStamps
+
+#: Number of removed fields that keep their stamps, in addition to those of the latest removal. A removal without a
+#: stamp still replaces what its writer had seen, but loses to a concurrent change of that field without a conflict.
+MAX_REMOVALS: Final = 64
+
+#: Number of writes that keep separate stamps. The fields of older writes are attributed to the latest of those writes.
+MAX_STAMPS: Final = 128
+
+#: An event with more stamps counts as unstamped. No correct writer gets there, and the limit bounds the work per event.
+_MAX_ACCEPTED_STAMPS: Final = 4 * MAX_STAMPS
+
+#: Stands for the write that is being drafted, whose ID and precedence inputs are those of its event.
+OWN_CHANGE: Final[Any] = None
+
+#: The events of changes, by `last_write_wins` and `by_non_master`, the only fields that ranking reads from an event.
+_RANKING_EVENTS: Final = {
+    (is_last_write_wins, by_non_master): Event(
+        last_write_wins=is_last_write_wins, by_non_master=by_non_master
+    ).SerializeToString()
+    for is_last_write_wins in (False, True)
+    for by_non_master in (False, True)
+}
+
+
+class Candidate(NamedTuple):
+    """The value that one change has given a field."""
+
+    change: Write
+    #: The value as in a document, or None for a removal.
+    value: Any
+    #: A resource in which the field has this value.
+    source: Any
+
+
+@dataclass(slots=True)
+class StampedValue:
+    """A resource's value with its stamps. Fields are identified by `digest_path`."""
+
+    body: Any
+    document: Document
+    #: The change that set every field that has a value and is in neither `changes` nor `overruled`.
+    base: Write
+    #: The changes that gave a field its value, or removed it. There are several if concurrent changes agreed.
+    changes: dict[int, tuple[Write, ...]] = field(default_factory=dict)
+    #: The fields in `changes` that have no value.
+    removed: set[int] = field(default_factory=set)
+    #: The concurrent changes that lost, and that no write has decided about.
+    overruled: dict[int, list[Candidate]] = field(default_factory=dict)
+    #: The fields that have an overruled value other than a removal, by the path of the object that contains them.
+    overruled_names: dict[Path, list[Path]] = field(default_factory=dict)
+
+    def list_candidates(self, digest: int, value: Any, source: Any) -> list[Candidate]:
+        """Returns all changes to a field that has `value` in `source`, including the overruled changes."""
+        overruled = self.overruled.get(digest, ())
+        changes = self.changes.get(digest) or (() if value is None or overruled else (self.base,))
+        return [*(Candidate(change, value, source) for change in changes), *overruled]
+
+
+def read_unstamped(write: Write) -> StampedValue:
+    """Returns a write's value as if the write had changed every field."""
+    body = write.body()
+    return StampedValue(body, to_document(body), write)
+
+
+def read_stamped(write: Write) -> StampedValue | None:
+    """Returns a write's value with its stamps, or None if the write has no valid stamps."""
+    event = write.event()
+    stamps = event.stamps.stamps
+    if not event.HasField("stamps") or len(stamps) > _MAX_ACCEPTED_STAMPS:
+        return None
+    value = read_unstamped(write)
+    changes = value.changes
+    for index, stamp in enumerate(stamps):
+        change = _decode_change(stamp, write)
+        if index == 0:
+            value.base = change
+        removed = stamp.removed_fields[:]
+        value.removed.update(removed)
+        for digest in (*stamp.fields, *removed):
+            changes[digest] = (*changes.get(digest, ()), change)
+        for overruled in stamp.overruled if write.has_overruled else ():
+            try:
+                _add_overruled(value, change, overruled)
+            except DecodeError:
+                return None
+    return value
+
+
+def _decode_change(stamp: FieldStamps.Stamp, write: Write) -> Write:
+    dot = stamp.dot
+    origin, sequence = Origin(dot.controller, dot.incarnation), dot.sequence
+    # A fork repair renumbers events, and removes the dropped ones from the context. Their changes become the copy's.
+    if not (sequence and has_seen(write.context, origin, sequence)):
+        return write
+    aliases = context_from_messages((stamp.alias,)) if stamp.HasField("alias") else ()
+    raw = _RANKING_EVENTS[stamp.last_write_wins, stamp.by_non_master]
+    head = (origin, sequence, stamp.hlc, write.subject, write.aspect, aliases, tuple(stamp.term[:]))
+    return as_write((*head, "", stamp.principal, stamp.unconfirmed, (), raw, b"", False))
+
+
+def _add_overruled(value: StampedValue, change: Write, overruled: FieldStamps.OverruledValue) -> None:
+    source = type(value.body).FromString(overruled.value)
+    remove_invalid(source)
+    prefix: Path = ()
+    document, field_value = to_document(source), None
+    while is_object(document) and len(document) == 1:
+        [(name, document)] = document.items()
+        if digest_path(prefix + name) == overruled.field:
+            value.overruled_names.setdefault(prefix, []).append(name)
+            field_value = document
+            break
+        prefix += name
+    value.overruled.setdefault(overruled.field, []).append(Candidate(change, field_value, source))
+
+
+def isolate_field(path: Path, candidate: Candidate) -> Candidate:
+    """Returns a candidate whose source has no other field than `path`, as `encode_stamps` requires."""
+    source = type(candidate.source)()
+    if candidate.value is not None:
+        copy_field(source, candidate.source, path)
+    return candidate._replace(source=source)
+
+
+def encode_stamps(value: StampedValue) -> FieldStamps:
+    """Builds the stamps for an event, within `MAX_REMOVALS` and `MAX_STAMPS`. Modifies `value` to meet those limits."""
+    if len(value.removed) > MAX_REMOVALS:
+        _forget_old_removals(value)
+    if len(value.changes) > MAX_STAMPS:
+        _fold_old_changes(value)
+    message = FieldStamps()
+    stamps: dict[Dot | None, FieldStamps.Stamp] = {}
+
+    def get_stamp(change: Write) -> FieldStamps.Stamp:
+        dot = change and change[:2]
+        if (stamp := stamps.get(dot)) is None:
+            stamp = stamps[dot] = _add_stamp(message, change)
+        return stamp
+
+    base = get_stamp(value.base)
+    for digest, changes in sorted(value.changes.items()):
+        for change in changes:
+            stamp = get_stamp(change)
+            if digest in value.removed:
+                stamp.removed_fields.append(digest)
+            elif stamp is not base or len(changes) > 1 or digest in value.overruled:
+                stamp.fields.append(digest)
+    for digest, candidates in sorted(value.overruled.items()):
+        for change, _, source in candidates:
+            get_stamp(change).overruled.add(field=digest, value=source.SerializeToString(deterministic=True))
+    return message
+
+
+def _add_stamp(message: FieldStamps, change: Write) -> FieldStamps.Stamp:
+    if change is OWN_CHANGE:
+        return message.stamps.add()
+    event, alias = change.event(), find_alias(change)
+    return message.stamps.add(
+        dot=dot_to_message(change.dot),
+        alias=dot_to_message(alias) if alias else None,
+        hlc=change.hlc,
+        term=change.term,
+        principal=change.principal,
+        unconfirmed=change.unconfirmed,
+        last_write_wins=event.last_write_wins,
+        by_non_master=event.by_non_master,
+    )
+
+
+def _get_age_order(changes: Iterable[Write]) -> float:
+    return max(float("inf") if change is OWN_CHANGE else change.hlc for change in changes)
+
+
+def _forget_old_removals(value: StampedValue) -> None:
+    orders = {digest: _get_age_order(value.changes[digest]) for digest in value.removed - value.overruled.keys()}
+    newest = max(orders.values(), default=0)
+    older = sorted(((order, digest) for digest, order in orders.items() if order < newest), reverse=True)
+    for _, digest in older[MAX_REMOVALS:]:
+        value.removed.remove(digest)
+        del value.changes[digest]
+
+
+def _fold_old_changes(value: StampedValue) -> None:
+    foldable = {
+        digest: changes
+        for digest, changes in value.changes.items()
+        if digest not in value.removed and digest not in value.overruled
+    }
+    by_dot = {change.dot: change for changes in foldable.values() for change in changes if change is not OWN_CHANGE}
+    old_changes = sorted(by_dot.values(), key=lambda change: (change.hlc, change.dot))[:-MAX_STAMPS]
+    if not old_changes:
+        return
+    value.base = max(old_changes[-1], value.base, key=lambda change: change.hlc)
+    old_dots = {change.dot for change in old_changes}
+    for digest, changes in foldable.items():
+        if all(change is not OWN_CHANGE and change.dot in old_dots for change in changes):
+            del value.changes[digest]
