@@ -64,7 +64,7 @@ class FieldConflict(NamedTuple):
 class FieldMerge(NamedTuple):
     """The outcome of merging a key's siblings. The key has an open conflict if and only if there are `sides`."""
 
-    #: The top-ranked sibling, with the merged value as its body.
+    #: The top-ranked sibling that has the merged value. If none has it, the top-ranked sibling with that body.
     value: Write
     conflicts: tuple[FieldConflict, ...] = ()
     #: Set if the merged value is invalid.
@@ -248,8 +248,9 @@ class Join:
     def build_merge(self) -> FieldMerge:
         """Validates the merged value, and describes the outcome."""
         holders = sorted(self._holders, key=lambda holder: self._get_order(holder.write), reverse=True)
-        body, top = self.value.body, holders[0]
-        value = top.write if body == top.source else _with_body(top.write, body)
+        body = self.value.body
+        value = next((holder.write for holder in holders if holder.source == body), None)
+        value = value or _with_body(holders[0].write, body)
         violation = find_violation(self._key.aspect, body, [holder.source for holder in holders])
         if self.conflicts:
             paths = tuple(conflict.path for conflict in self.conflicts)

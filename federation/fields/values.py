@@ -13,7 +13,7 @@ from federation.fields.join import merge_fields
 def read_value[B](key: Key[B], siblings: Siblings[B], rank: Rank) -> Write[B]:
     """Returns the write that readers see. `siblings` must not be empty.
 
-    After a merge, this is the top-ranked sibling with the merged body. Its ID therefore does not identify the value.
+    After a merge, this can be a sibling whose body has been replaced, so its ID does not identify the value.
     """
     if len(siblings) == 1 and not siblings[0].has_overruled:
         return siblings[0]
@@ -31,6 +31,16 @@ def find_merged_writes(key: Key, siblings: Siblings, rank: Rank) -> Siblings:
     """Returns the siblings, highest-ranked first, if their values differ and have merged without a conflict."""
     merge = merge_fields(key, siblings, rank)
     return find_differing_siblings(key, siblings, rank) if merge and not merge.sides else ()
+
+
+def list_losing_siblings(key: Key, siblings: Siblings, rank: Rank) -> Siblings:
+    """Returns the siblings that have lost as a whole, or whose writers have a change that is overruled."""
+    merge = merge_fields(key, siblings, rank)
+    if merge is None:
+        winner = pick_winner(key, siblings, rank)
+        return tuple(sibling for sibling in siblings if sibling is not winner)
+    losers = {change.origin for conflict in merge.conflicts for change in conflict.overruled}
+    return tuple(sibling for sibling in siblings if sibling.origin in losers and sibling.dot != merge.value.dot)
 
 
 def closes_conflict(write: Write) -> bool:

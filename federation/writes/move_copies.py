@@ -38,8 +38,8 @@ from federation.writes.node_chains import ValueReader, get_next_epoch
 from federation.writes.placement import (
     copy_write,
     find_late_writes,
+    get_copied_value,
     get_initial_tags,
-    is_outranked,
     move_node,
     translate_context,
 )
@@ -211,10 +211,10 @@ def copy_declarations(proposal: Proposal, move: DomainMove) -> int:
             ]  # fmt: skip
             context = join([*initial_specs, *(((), dot) for dot in context)])
         is_late = move.phase != move_pb2.MOVE_PHASE_COPYING
-        is_demoted = is_late or is_outranked(state, key, write, state.siblings(key))
-        copy_write(
-            proposal, key, write, new_key, context, demoted=is_demoted, body=rewrite_for_successor(write.body(), move)
-        )
+        siblings = tuple(sibling for sibling in state.siblings(key) if is_before_cutoff(state, move, sibling))
+        body, is_outranked = get_copied_value(state, key, write, siblings)
+        body = rewrite_for_successor(write.body() if body is None else body, move)
+        copy_write(proposal, key, write, new_key, context, demoted=is_late or is_outranked, body=body)
         move.copied[_stream_key(write)] = max(write.sequence, move.copied[_stream_key(write)])
         count += 1
     return count

@@ -55,7 +55,10 @@ from federation.events.aspects import (
 )
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
-from federation.events.merge import WIN_EXPLANATIONS, Precedence, find_win_reason
+from federation.events.merge import WIN_EXPLANATIONS, Rank, Siblings, find_win_reason
+from federation.fields.documents import format_path
+from federation.fields.join import merge_fields
+from federation.fields.values import list_losing_siblings
 from souverix.protojson import parse_message
 from souverix.v1 import history_pb2, node_pb2
 
@@ -200,15 +203,19 @@ class _Explainer:
         return Key(domain, subject, LOCAL_REPORT if is_held else aspect)
 
     def _explain_key(self, key: Key, role: history_pb2.ExplanationRole, note: str = "") -> _Explanations:
-        """Yields an explanation for a key's winning write, then for each concurrent write that lost to it."""
+        """Yields an explanation for a key's winning write, then for each concurrent write that it merges or beats."""
         winner = self._state.winner(key)
         if winner is None:
             return
         yield self._build_explanation(role, key, winner, note or _format_reason(winner))
-        for sibling in self._state.siblings(key):
-            if sibling.dot != winner.dot:
-                reason = _explain_loss(self._state.rank(key, winner), self._state.rank(key, sibling))
+        siblings, rank = self._state.siblings(key), self._state.rank
+        losers = list_losing_siblings(key, siblings, rank)
+        for sibling in siblings:
+            if sibling in losers:
+                reason = _explain_loss(key, siblings, rank, winner, sibling)
                 yield self._build_explanation(history_pb2.EXPLANATION_ROLE_LOST, key, sibling, reason)
+            elif sibling.dot != winner.dot:
+                yield self._build_explanation(role, key, sibling, "its changes were merged")
 
     def _explain_history(self, key: Key) -> _Explanations:
         """Yields explanations for a node's earlier connectivity modes, phases or attestation states, newest first."""
@@ -265,9 +272,18 @@ class _Explainer:
         return history_pb2.Explanation(role=role, event=event, note=note)
 
 
-def _explain_loss(winner: Precedence, loser: Precedence) -> str:
-    """Explains why a write lost conflict resolution against a concurrent write."""
-    return f"lost to a concurrent value, which won because {WIN_EXPLANATIONS[find_win_reason(winner, loser)]}"
+def _explain_loss(key: Key, siblings: Siblings, rank: Rank, winner: Write, loser: Write) -> str:
+    """Explains why a write lost against a concurrent write. If it lost in several fields, explains the first."""
+    merge, subject = merge_fields(key, siblings, rank), "lost"
+    for conflict in merge.conflicts if merge else ():
+        if change := next((change for change in conflict.overruled if change.origin == loser.origin), None):
+            subject = f"lost in {format_path(conflict.path)}"
+            if conflict.is_protection or conflict.winner is None:
+                return f"{subject} to a concurrent value, which won because it is the more protective one"
+            winner, loser = conflict.winner, change
+            break
+    reason = find_win_reason(rank(key, winner), rank(key, loser))
+    return f"{subject} to a concurrent value, which won because {WIN_EXPLANATIONS[reason]}"
 
 
 def _format_reason(write: Write) -> str:

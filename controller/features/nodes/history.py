@@ -12,6 +12,7 @@ from federation.events.aspects import NODE_ASSIGNMENT
 from federation.events.codec import Write
 from federation.events.identifiers import Dot, Key
 from federation.events.invalid_values import remove_invalid
+from federation.fields.values import list_losing_siblings
 from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import history_pb2
@@ -67,7 +68,6 @@ def _get_event_status(state: FederationState, key: Key, dot: Dot) -> history_pb2
     has_moved = placement is not None and placement.domain != key.domain
     if has_moved or all(write.dot != dot for write in state.siblings(key)):
         return history_pb2.EVENT_STATUS_SUPERSEDED
-    winner = state.winner(key)
-    if winner is not None and winner.dot == dot:
-        return history_pb2.EVENT_STATUS_CURRENT
-    return history_pb2.EVENT_STATUS_CONFLICTING
+    if any(write.dot == dot for write in list_losing_siblings(key, state.siblings(key), state.rank)):
+        return history_pb2.EVENT_STATUS_CONFLICTING
+    return history_pb2.EVENT_STATUS_CURRENT

@@ -8,13 +8,16 @@ from federation.state.conflicts import (
     UnrecordedConflict,
     build_conflict_record,
 )
+from souverix.internal.v1.event_pb2 import Event
+from souverix.v1.policy_pb2 import PolicySpec
 
 KEY = Key("edge-a1", "policies/p1", POLICY)
 ORIGINS = {name: Origin(name, "1") for name in "abcr"}
 
 
-def write(name: str, *, resolves: str = "", hlc: int = 0, raw: bytes = b"") -> Write:
+def write(name: str, *, resolves: str = "", hlc: int = 0, value: str = "") -> Write:
     dots = tuple(Dot(ORIGINS[n], 1) for n in resolves)
+    raw = Event(policy=PolicySpec(display_name=value or name)).SerializeToString()
     return Write(ORIGINS[name], 1, hlc, KEY.subject, KEY.aspect, dots, (), "", "", False, dots, raw)
 
 
@@ -39,7 +42,7 @@ def due_ids(ledger: ConflictLedger) -> set[str]:
 
 def test_concurrent_values_are_queued_for_recording() -> None:
     ledger = ConflictLedger()
-    ledger.record_concurrent(KEY, (B, A))
+    ledger.record_concurrent(KEY, (B, A), rank)
     [due] = ledger.ready_to_record()
     assert (due.key, due.conflict_id, due.dots) == (KEY, id_of(A, B), (A.dot, B.dot))
     assert due.siblings == {A.dot: A, B.dot: B}
@@ -48,17 +51,17 @@ def test_concurrent_values_are_queued_for_recording() -> None:
 
 def test_resolved_conflict_is_closed_but_still_queued_for_recording() -> None:
     ledger = ConflictLedger()
-    ledger.record_concurrent(KEY, (A, B))
-    ledger.record_concurrent(KEY, ())
+    ledger.record_concurrent(KEY, (A, B), rank)
+    ledger.record_concurrent(KEY, (), rank)
     assert ledger.open_keys == {}
     assert due_ids(ledger) == {id_of(A, B)}
 
 
 def test_recorded_conflict_is_not_queued_again() -> None:
     ledger = ConflictLedger()
-    ledger.record_concurrent(KEY, (A, B))
+    ledger.record_concurrent(KEY, (A, B), rank)
     ledger.add_record(id_of(A, B), KEY, C, (A.dot, B.dot))
-    ledger.record_concurrent(KEY, (A, B))
+    ledger.record_concurrent(KEY, (A, B), rank)
     assert ledger.unrecorded == {}
     assert ledger.recorded == {id_of(A, B): (KEY, C)}
 
@@ -66,24 +69,32 @@ def test_recorded_conflict_is_not_queued_again() -> None:
 def test_conflict_is_not_queued_if_its_record_arrived_first() -> None:
     ledger = ConflictLedger()
     ledger.add_record(id_of(A, B), KEY, C, (A.dot, B.dot))
-    ledger.record_concurrent(KEY, (A, B))
+    ledger.record_concurrent(KEY, (A, B), rank)
     ledger.record_resolution(KEY, write("r", resolves="ab"), (), never_here)
     assert ledger.unrecorded == {}
 
 
 def test_record_covers_all_pairs_of_its_siblings() -> None:
     ledger = ConflictLedger()
-    ledger.record_concurrent(KEY, (A, B))
-    ledger.record_concurrent(KEY, (A, B, C))
+    ledger.record_concurrent(KEY, (A, B), rank)
+    ledger.record_concurrent(KEY, (A, B, C), rank)
     ledger.add_record(id_of(A, B, C), KEY, write("r"), (A.dot, B.dot, C.dot))
-    ledger.record_concurrent(KEY, (A, C))
+    assert ledger.unrecorded == {}
+
+
+def test_covered_conflict_needs_its_own_record_only_while_it_is_open() -> None:
+    ledger = ConflictLedger()
+    ledger.add_record(id_of(A, B, C), KEY, write("r"), (A.dot, B.dot, C.dot))
+    ledger.record_concurrent(KEY, (A, C), rank)
+    assert due_ids(ledger) == {id_of(A, C)}
+    ledger.record_concurrent(KEY, (A, B, C), rank)
     assert ledger.unrecorded == {}
 
 
 def test_record_does_not_cover_an_unlisted_sibling() -> None:
     ledger = ConflictLedger()
     ledger.add_record(id_of(A, B), KEY, write("r"), (A.dot, B.dot))
-    ledger.record_concurrent(KEY, (A, B, C))
+    ledger.record_concurrent(KEY, (A, B, C), rank)
     assert due_ids(ledger) == {id_of(A, B, C)}
 
 
@@ -91,7 +102,7 @@ def test_record_covers_only_its_key() -> None:
     ledger = ConflictLedger()
     other = KEY._replace(subject="policies/p2")
     ledger.add_record("x", other, write("r"), (A.dot, B.dot))
-    ledger.record_concurrent(KEY, (A, B))
+    ledger.record_concurrent(KEY, (A, B), rank)
     assert due_ids(ledger) == {id_of(A, B)}
 
 
@@ -131,20 +142,20 @@ def test_record_ends_the_wait_for_values() -> None:
 
 
 def test_record_lists_siblings_winner_first_with_effective_timestamps() -> None:
-    late, early = write("a", hlc=9, raw=b"late"), write("b", hlc=1, raw=b"early")
+    late, early = write("a", hlc=9, value="late"), write("b", hlc=1, value="early")
     due = UnrecordedConflict(KEY, "id", (late.dot, early.dot), {w.dot: w for w in (early, late)})
     record = build_conflict_record(due, rank, resolved=False)
     assert (record.domain, record.subject, record.aspect) == KEY
     assert [(s.controller, s.effective_hlc, s.event) for s in record.siblings] == [
-        ("a", 9, b"late"),
-        ("b", 1, b"early"),
+        ("a", 9, late.raw),
+        ("b", 1, early.raw),
     ]
     assert not record.resolved_when_recorded
 
 
 def test_oversized_record_omits_the_winning_value_first() -> None:
-    large = bytes(MAX_RECORDED_VALUES_BYTES // 2 + 1)
-    winner, loser = write("a", hlc=9, raw=large), write("b", hlc=1, raw=large)
+    large = "x" * (MAX_RECORDED_VALUES_BYTES // 2)
+    winner, loser = write("a", hlc=9, value=large), write("b", hlc=1, value=large)
     due = UnrecordedConflict(KEY, "id", (winner.dot, loser.dot), {w.dot: w for w in (winner, loser)})
     record = build_conflict_record(due, rank, resolved=False)
-    assert [len(s.event) for s in record.siblings] == [0, len(large)]
+    assert [len(s.event) for s in record.siblings] == [0, len(loser.raw)]

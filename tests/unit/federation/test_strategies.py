@@ -6,6 +6,7 @@ import pytest
 
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, PLACEMENT
 from federation.events.identifiers import Key
+from federation.fields.values import conflicting_writes
 from federation.state.conflicts import build_conflict_values, get_recorded_win_reason
 from federation.writes.placement import copy_late_writes, move_node
 from federation.writes.transfers import authority_key, plan_transfer
@@ -70,7 +71,8 @@ class Fleet:
         for state in (*(controller.state for controller in branch), self.root.replayed()):
             winner = state.winner(key)
             assert winner is not None
-            reason = get_recorded_win_reason(build_conflict_values(key, state.siblings(key), state.rank))
+            writes = conflicting_writes(key, state.siblings(key), state.rank)
+            reason = get_recorded_win_reason(build_conflict_values(key, writes, state.rank))
             why = conflict_pb2.WinReason.Name(reason).removeprefix("WIN_REASON_")
             found.add((winner.body().components["app"].target_version, why))
         [agreed] = found
