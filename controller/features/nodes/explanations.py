@@ -56,7 +56,7 @@ from federation.events.aspects import (
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
 from federation.events.merge import WIN_EXPLANATIONS, Rank, Siblings, find_win_reason
-from federation.fields.documents import format_path
+from federation.fields import documents
 from federation.fields.join import merge_fields
 from federation.fields.values import list_losing_siblings
 from souverix.protojson import parse_message
@@ -277,7 +277,7 @@ def _explain_loss(key: Key, siblings: Siblings, rank: Rank, winner: Write, loser
     merge, subject = merge_fields(key, siblings, rank), "lost"
     for conflict in merge.conflicts if merge else ():
         if change := next((change for change in conflict.overruled if change.origin == loser.origin), None):
-            subject = f"lost in {format_path(conflict.path)}"
+            subject = f"lost in {documents.format_path(conflict.path)}"
             if conflict.is_protection or conflict.winner is None:
                 return f"{subject} to a concurrent value, which won because it is the more protective one"
             winner, loser = conflict.winner, change
