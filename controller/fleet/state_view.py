@@ -17,7 +17,8 @@ from federation.events.aspects import EXISTENCE
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key, as_key
-from federation.events.merge import Siblings
+from federation.events.merge import Siblings, pick_winner
+from federation.fields.join import merge_fields
 from federation.fields.values import conflicting_writes, is_concurrent, read_value
 from federation.rules.authority import AuthorityTable
 from federation.rules.streams import get_own_stream
@@ -179,19 +180,22 @@ def get_siblings_by_key(
 
 
 def compute_resource_etag(state_view: StateView, values: Sequence[tuple[Key, Siblings]]) -> str:
-    """Computes an etag from each aspect's concurrent values and its winning value."""
+    """Computes an etag from each aspect's concurrent values and their winners."""
     (domain, subject, _), _ = values[0]
     parts = []
     for key, siblings in values:
         aspect = key.aspect
-        if len(siblings) == 1:
+        if len(siblings) == 1 and not siblings[0].has_overruled:
             (controller, incarnation), sequence = siblings[0].origin, siblings[0].sequence
             parts.append(f"{aspect};{controller}/{incarnation}/{sequence}")
             continue
         parts.append(aspect)
         if siblings:
             parts.extend(sorted(map(_get_event_id, siblings)))
-            parts.append(_get_event_id(read_value(key, siblings, committed_state(state_view).rank)))
+            rank = committed_state(state_view).rank
+            parts.append(_get_event_id(pick_winner(key, siblings, rank)))
+            if merge := merge_fields(key, siblings, rank):
+                parts.extend(_get_event_id(conflict.winner) for conflict in merge.conflicts if conflict.winner)
     text = f"{domain}/{subject}:{';'.join(parts)}"
     return hashlib.sha256(text.encode()).hexdigest()[:ETAG_DIGITS]
 
