@@ -108,6 +108,29 @@ def read_stamped(write: Write) -> StampedValue | None:
     return value
 
 
+def list_changes(write: Write, *, ignored: Path) -> list[Write]:
+    """Returns the changes that make up a write's value, except those to the field `ignored`.
+
+    The write itself is among them only if it has changed a field, or is unstamped.
+    """
+    value = read_stamped(write)
+    if value is None:
+        return [write]
+    value.changes.pop(digest_path(ignored), None)
+    listed_changes = [change for changes in value.changes.values() for change in changes]
+    return [value.base, *listed_changes] if value.document else listed_changes
+
+
+def keeps_all_stamps(write: Write) -> bool:
+    """Returns whether a write changes no field, so that it cannot overrule a concurrent change."""
+    event = write.event()
+    if not event.HasField("stamps"):
+        return False
+    if not event.stamps.stamps:  # The key's first write.
+        return not to_document(write.body())
+    return all(stamp.HasField("dot") for stamp in event.stamps.stamps)
+
+
 def _decode_change(stamp: FieldStamps.Stamp, write: Write) -> Write:
     dot = stamp.dot
     origin, sequence = Origin(dot.controller, dot.incarnation), dot.sequence

@@ -14,7 +14,9 @@ from federation.events.causality import CausalContext, covers, join
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Dot, Key, Origin, StreamId
 from federation.events.merge import Siblings
+from federation.fields.stamps import list_changes
 from souverix.internal.v1 import aspect_pb2, event_pb2
+from souverix.manual_changes import OWNER_LABEL
 
 #: Aspects whose updates can be lost to a deletion: all that can conflict, except existence and placement. For any one
 #: subject they must be in the same lane, because a deletion records one sequence number per writer.
@@ -65,16 +67,22 @@ def is_deleted(aspects: Mapping[Aspect, Siblings]) -> bool:
 def find_lost_values(aspects: Mapping[Aspect, Siblings]) -> list[Write]:
     """Returns the updates to a deleted resource that were concurrent with its deletion.
 
-    After a rollback, such an update can have the same origin as the deletion.
+    After a rollback, such an update can have the same origin as the deletion. A stamped write stands for its changes
+    (see `federation.fields.stamps`), so a write that only repeats the deleted value, or labels its owner, is no update.
     """
     if not is_deleted(aspects):
         return []
     deletion_contexts = [_decode_deletion_context(write.event()) for write in aspects[EXISTENCE]]
+
+    def is_lost(write: Write) -> bool:
+        return not any(covers(context, write.dot) for context in deletion_contexts)
+
     return [
-        write
+        change
         for aspect in VALUE_ASPECTS
-        for write in aspects.get(aspect, ())
-        if not (_is_automatic(write) or any(covers(context, write.dot) for context in deletion_contexts))
+        for write in filter(is_lost, aspects.get(aspect, ()))
+        for change in list_changes(write, ignored=("labels", OWNER_LABEL))
+        if is_lost(change) and not _is_automatic(change)
     ]
 
 
