@@ -31,9 +31,19 @@ def find_overwritten(changes: Iterable[ManualChange], paths: Collection[str] | N
     """
     if paths is None:
         return list(changes)
-    roots = {path.partition(".")[0] for path in paths}
     written = {*paths, *(path.partition(".")[0] for path in paths if path != OWNER_PATH)}
-    return [change for change in changes if not (roots if change.conflict else written).isdisjoint(change.fields)]
+
+    def is_overwritten(change: ManualChange) -> bool:
+        if change.conflict:
+            return any(paths_overlap(field, path) for field in change.fields for path in paths)
+        return not written.isdisjoint(change.fields)
+
+    return list(filter(is_overwritten, changes))
+
+
+def is_field_conflict(change: ManualChange) -> bool:
+    """Returns whether a change is one side of a conflict that stays open when other fields are written."""
+    return change.conflict and any("." in field for field in change.fields)
 
 
 def paths_overlap(first: str, second: str) -> bool:
@@ -45,18 +55,22 @@ def describe_changes(changes: Sequence[ManualChange]) -> str:
     """Describes who made manual changes, when and why. Returns an empty string if there are none."""
     descriptions = [_describe_edit(change) for change in changes if not change.conflict]
     if sides := [_describe_author(change) for change in changes if change.conflict]:
-        descriptions.append(f"there is an open conflict between changes {' and '.join(sides)}")
+        contested = sorted({field for change in filter(is_field_conflict, changes) for field in change.fields})
+        place = f" in {_format_fields(contested)}" if contested else ""
+        descriptions.append(f"there is an open conflict{place} between changes {' and '.join(sides)}")
     return "; ".join(descriptions)
 
 
 def _describe_edit(change: ManualChange) -> str:
     if not change.fields:
         return f"the resource was deleted manually {_describe_author(change)}"
-    fields = ", ".join(change.fields[:_MAX_LISTED_FIELDS])
-    if omitted := change.fields[_MAX_LISTED_FIELDS:]:
-        fields += f" and {len(omitted)} more"
     verb = "were" if change.fields[1:] else "was"
-    return f"{fields} {verb} changed manually {_describe_author(change)}"
+    return f"{_format_fields(change.fields)} {verb} changed manually {_describe_author(change)}"
+
+
+def _format_fields(fields: Sequence[str]) -> str:
+    text = ", ".join(fields[:_MAX_LISTED_FIELDS])
+    return f"{text} and {len(omitted)} more" if (omitted := fields[_MAX_LISTED_FIELDS:]) else text
 
 
 def _describe_author(change: ManualChange) -> str:

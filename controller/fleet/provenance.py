@@ -3,6 +3,7 @@
 Once `apply` has written a resource, every event of that resource carries a `Provenance`, which lists the values that
 were changed by other clients. It resembles `managedFields` in Kubernetes. Because the list is part of the event, it
 replicates, conflicts and moves together with the value that it describes, and the resource's etag covers it.
+`federation.fields.provenance` derives the list for a value that is merged from concurrent events.
 
 A value stops being a manual change when `apply` declares it, or when a user restores the value that was last applied.
 
@@ -10,11 +11,8 @@ A domain's controller settings are stored in its authority record. Only ChangeAu
 other write to that record, such as a join or a transfer, carries the provenance forward (see `Proposal.write`).
 """
 
-import hashlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
-
-from google.protobuf.json_format import MessageToDict
 
 from controller.fleet.audit.changes import truncate_value
 from controller.fleet.state_view import StateView, committed_state, exists, get_effective_time, timestamp
@@ -24,22 +22,32 @@ from federation.events.aspects import EXISTENCE
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
 from federation.events.invalid_values import MAX_SECONDS
-from federation.events.merge import Siblings
+from federation.events.merge import Rank, Siblings
+from federation.fields.documents import is_object, iter_differences, to_document
+from federation.fields.join import merge_fields
+from federation.fields.provenance import (
+    build_provenance,
+    digest_value,
+    get_root,
+    iter_fields,
+    read_fields,
+    read_provenance,
+    to_json_path,
+    without_fields,
+)
 from federation.fields.values import conflicting_writes
 from federation.writes.proposal import Proposal
-from souverix.field_paths import changed_fields, encode_fields
+from souverix.field_paths import changed_fields
 from souverix.internal.v1.event_pb2 import Provenance
 from souverix.manual_changes import (
     APPLY_CLIENT,
     MANUAL_DELETION_KEY,
-    OWNER_PATH,
     TAKE_OVER_CLIENT,
     describe_changes,
     find_overwritten,
     paths_overlap,
 )
 from souverix.v1.apply_pb2 import ApplyStatus, ManualChange
-from souverix.v1.authority_pb2 import ControllerSettings
 from souverix.v1.domain_pb2 import ChangeAuthorityRequest
 
 #: The aspects of the deletable resources that files can declare, by collection.
@@ -59,12 +67,6 @@ _RESOURCE_ASPECTS: Final[dict[Aspect, tuple[Aspect, ...]]] = {
     **{aspect: (EXISTENCE, *values) for values in _ASPECTS_BY_COLLECTION.values() for aspect in values},
 }
 
-#: The JSON name of the resource field that an aspect stores, unless that is "spec".
-_ROOTS: Final[dict[Aspect, str]] = {aspects.DESIRED_STATE: "desiredState", aspects.AUTHORITY: "controller"}
-
-#: A larger provenance is summarized, so that it never makes a manual edit exceed the event size limit.
-MAX_PROVENANCE_BYTES: Final = 16 * 1024
-_SUMMARY_CHANGES: Final = 3
 _MAX_REASON_CHARS: Final = 500
 
 
@@ -78,6 +80,11 @@ class Author(NamedTuple):
     #: The API request. For `apply`, it specifies the fields that the files declare.
     request: Any
 
+    @property
+    def is_apply(self) -> bool:
+        """Whether the client is `souverixctl apply`."""
+        return self.client in (APPLY_CLIENT, TAKE_OVER_CLIENT)
+
 
 def derive_provenance(proposal: Proposal, key: Key, body: Any, author: Author) -> Provenance | None:
     """Returns the provenance of the event that writes `body` to `key`, or None if the resource is not managed.
@@ -88,7 +95,7 @@ def derive_provenance(proposal: Proposal, key: Key, body: Any, author: Author) -
         return None
     if key.aspect == aspects.AUTHORITY and not isinstance(author.request, ChangeAuthorityRequest):
         return None
-    if author.client in (APPLY_CLIENT, TAKE_OVER_CLIENT):
+    if author.is_apply:
         return _derive_applied(proposal, key, body, author)
     siblings = (write for resource_key in keys for write in proposal.siblings(resource_key))
     if not any(write.event().HasField("provenance") for write in siblings):
@@ -113,19 +120,42 @@ def build_apply_status(state_view: StateView, values: Iterable[tuple[Key, Siblin
     for resource_key, siblings in values:
         if resource_key.aspect != EXISTENCE and resource_key.aspect not in _RESOURCE_ASPECTS:
             continue
-        if any(write.event().HasField("provenance") for write in siblings):
+        if (provenance := read_provenance(resource_key, siblings, rank)) is not None:
             status.managed = True
-            status.manual_changes.extend(map(_to_message, _read_changes(state_view.winner(resource_key))))
-        for write in conflicting_writes(resource_key, siblings, rank):
-            own_reasons = (change.reason for change in _read_changes(write)[-1:] if change.principal == write.principal)
+            status.manual_changes.extend(map(_to_message, provenance.changes))
+        for side in conflicting_writes(resource_key, siblings, rank):
+            fields = _list_contested_fields(resource_key, siblings, rank)
             status.manual_changes.add(
-                principal=write.principal,
-                reason=next(own_reasons, ""),
-                change_time=get_effective_time(state_view, resource_key, write),
-                fields=[] if resource_key.aspect == EXISTENCE else [_get_root(resource_key)],
+                principal=side.principal,
+                reason=_find_reason(side, siblings, fields),
+                change_time=get_effective_time(state_view, resource_key, side),
+                fields=fields,
                 conflict=True,
             )
     return status if status.ByteSize() else None
+
+
+def _list_contested_fields(key: Key, siblings: Siblings, rank: Rank) -> list[str]:
+    """Returns the `ManualChange.fields` of a key's open conflict."""
+    if key.aspect == EXISTENCE:
+        return []
+    merge = merge_fields(key, siblings, rank)
+    if merge is None or merge.violation:  # Every write that is accepted closes such a conflict.
+        return [get_root(key)]
+    return sorted({to_json_path(key, path) for path in merge.paths})
+
+
+def _find_reason(side: Write, siblings: Siblings, fields: Sequence[str]) -> str:
+    """Returns the reason that was given for one side of a conflict in `fields`, or "" if none is recorded."""
+    reasons = (
+        change.reason
+        for write in siblings
+        if write.origin == side.origin
+        for change in reversed(_read_changes(write))
+        if change.principal == side.principal
+        and (not fields or any(paths_overlap(field, path) for field in fields for path in change.applied_digests))
+    )
+    return next(reasons, "")
 
 
 def describe_manual_deletion(state_view: StateView, domain: str, subject: str) -> dict[str, str]:
@@ -143,19 +173,14 @@ def _derive_applied(proposal: Proposal, key: Key, body: Any, author: Author) -> 
         overwritten = _find_deletions(proposal, key) if body.exists else [*status.manual_changes]
     elif not _is_being_recreated(proposal, key):
         winner = proposal.winner(key)
-        paths = changed_fields(_read_fields(key, winner and winner.body()), _read_fields(key, body))
-        # Even a write that changes nothing would close a conflict.
-        conflict_paths = [_get_root(key)] if len(proposal.siblings(key)) > 1 else []
-        overwritten = find_overwritten(status.manual_changes, [*paths, *conflict_paths])
-        declared = _list_declared_paths(author.request)
-        remaining = _without_fields(
-            _read_changes(winner),
-            {
-                path
-                for change in _read_changes(winner)
-                for path in change.applied_digests
-                if any(paths_overlap(path, other) for other in declared)
-            },
+        paths = changed_fields(read_fields(key, winner and winner.body()), read_fields(key, body))
+        conflicts = [change for change in status.manual_changes if change.conflict]
+        edits = [change for change in status.manual_changes if not change.conflict]
+        overwritten = find_overwritten(edits, paths)
+        overwritten += find_overwritten(conflicts, [*paths, *_list_decided_fields(proposal, key, body)])
+        earlier, declared = _read_current_changes(proposal, key), _list_declared_paths(author.request)
+        remaining = without_fields(
+            earlier, {path for path in iter_fields(earlier) if any(paths_overlap(path, other) for other in declared)}
         )
     if overwritten and author.client != TAKE_OVER_CLIENT:
         raise ManualChangeProtected(
@@ -164,6 +189,19 @@ def _derive_applied(proposal: Proposal, key: Key, body: Any, author: Author) -> 
             next_step="make the same change in the files, or pass --take-over to overwrite it",
         )
     return Provenance(changes=remaining)
+
+
+def _list_decided_fields(proposal: Proposal, key: Key, body: Any) -> list[str]:
+    """Returns the JSON paths within which writing `body` closes any conflict.
+
+    A conflict between whole values is closed even by a write that changes nothing. So is any conflict if the write
+    cannot be stamped.
+    """
+    merge = merge_fields(key, proposal.siblings(key), proposal.state.rank)
+    if merge is None or merge.violation or not proposal.may_stamp(key.domain):
+        return [get_root(key)]
+    differences = iter_differences(to_document(merge.value.body()), to_document(body))
+    return [to_json_path(key, path) for path, old, new in differences if not (is_object(old) and is_object(new))]
 
 
 def _list_declared_paths(request: Any) -> list[str]:
@@ -177,33 +215,25 @@ def _list_declared_paths(request: Any) -> list[str]:
 def _derive_manual(proposal: Proposal, key: Key, body: Any, change: Provenance.Change) -> Provenance:
     """Adds the values that a manual write changes to `change`, and combines it with the earlier changes."""
     existence, winner = key._replace(aspect=EXISTENCE), proposal.winner(key)
+    earlier = _read_current_changes(proposal, key)
     if _is_being_recreated(proposal, key) and not _read_changes(proposal.state.winner(existence)):
-        winner = None  # `apply` pruned the resource, so none of its values are in the files.
-    old, new = _read_fields(key, winner and winner.body()), _read_fields(key, body)
+        winner, earlier = None, ()  # `apply` pruned the resource, so none of its values are in the files.
+    old, new = read_fields(key, winner and winner.body()), read_fields(key, body)
     paths = set(changed_fields(old, new))
-    earlier = _read_changes(winner)
     applied = {path: digest for record in earlier for path, digest in record.applied_digests.items()}
-    changes = _without_fields(earlier, paths)
+    changes = without_fields(earlier, paths)
     # A conflict resolution that keeps a losing manual change is attributed to that change's author.
-    for loser in proposal.siblings(key):
-        if winner and loser.dot != winner.dot:
-            fields = _read_fields(key, loser.body())
-            unkept = {*_list_fields(_read_changes(loser))} - {
-                path for path in paths if fields.get(path) == new.get(path)
-            }
-            changes += _without_fields(_read_changes(loser), unkept)
-            paths.difference_update(_list_fields(changes))
+    siblings = proposal.siblings(key)
+    for sibling in siblings if winner and len(siblings) > 1 else ():
+        fields, records = read_fields(key, sibling.body()), _read_changes(sibling)
+        kept = {path for path in paths if fields.get(path) == new.get(path)}
+        changes += without_fields(records, {*iter_fields(records)} - kept)
+        paths.difference_update(iter_fields(changes))
     for path in paths:
-        digest = applied.get(path, _digest(old.get(path)))
-        if digest != _digest(new.get(path)):
+        digest = applied.get(path, digest_value(old.get(path)))
+        if digest != digest_value(new.get(path)):
             change.applied_digests[path] = digest
-    provenance = Provenance(changes=[*changes, change] if change.applied_digests else changes)
-    if provenance.ByteSize() > MAX_PROVENANCE_BYTES:
-        del provenance.changes[:-_SUMMARY_CHANGES]
-        for summary in provenance.changes:
-            summary.applied_digests.clear()
-            summary.applied_digests[_get_root(key)] = 0
-    return provenance
+    return build_provenance(key, [*changes, change] if change.applied_digests else changes)
 
 
 def _get_resource_keys(key: Key) -> list[Key]:
@@ -229,45 +259,13 @@ def _is_being_recreated(proposal: Proposal, key: Key) -> bool:
     )
 
 
-def _get_root(key: Key) -> str:
-    """Returns the JSON name of the resource field that a key stores."""
-    return _ROOTS.get(key.aspect, "spec")
-
-
-def _read_fields(key: Key, body: Any) -> dict[str, str]:
-    if key.aspect == aspects.AUTHORITY and body is not None:
-        body = ControllerSettings(autonomy=body.autonomy, sync=body.sync)
-        body.sync.overrides_settings = False  # Output only.
-    document = MessageToDict(body) if body is not None else {}
-    fields = encode_fields(document, _get_root(key)) if document else {}
-    fields.pop(OWNER_PATH, None)
-    return fields
+def _read_current_changes(proposal: Proposal, key: Key) -> Sequence[Provenance.Change]:
+    provenance = read_provenance(key, proposal.siblings(key), proposal.state.rank)
+    return () if provenance is None else provenance.changes
 
 
 def _read_changes(write: Write | None) -> Sequence[Provenance.Change]:
     return write.event().provenance.changes if write else ()
-
-
-def _list_fields(changes: Iterable[Provenance.Change]) -> Iterator[str]:
-    return (path for change in changes for path in change.applied_digests)
-
-
-def _without_fields(changes: Iterable[Provenance.Change], paths: set[str]) -> list[Provenance.Change]:
-    """Returns copies of `changes` without the given paths, omitting changes that have no other paths."""
-    remaining = []
-    for change in changes:
-        digests: Mapping[str, int] = change.applied_digests
-        if kept := {path: digest for path, digest in digests.items() if path not in paths}:
-            remaining.append(
-                Provenance.Change(
-                    principal=change.principal, reason=change.reason, time_ms=change.time_ms, applied_digests=kept
-                )
-            )
-    return remaining
-
-
-def _digest(value: str | None) -> int:
-    return 0 if value is None else int.from_bytes(hashlib.sha256(value.encode()).digest()[:8])
 
 
 def _to_message(change: Provenance.Change) -> ManualChange:

@@ -40,6 +40,7 @@ from federation.events.codec import Write, context_from_messages, dot_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.events.merge import Siblings, context_after, pick_winner
 from federation.fields.join import merge_fields
+from federation.fields.provenance import read_provenance
 from federation.rules.authority import AuthorityTable
 from federation.state.copies import is_user_declared, iter_writers
 from federation.state.moves import find_completed_move, is_before_cutoff, is_copy_lost, iter_move_records
@@ -536,6 +537,8 @@ def copy_write(
     if old_key.aspect == LINK_STATE:
         body = _get_link_after_move(proposal, event.link_state, old_key.domain, new_key.domain, known_until_ms)
     report = (event.report_source, event.report_sequence, event.report_paid_until_ms)
+    siblings, rank = proposal.state.siblings(old_key), proposal.state.rank
+    is_merged = write in siblings and merge_fields(old_key, siblings, rank) is not None
     proposal.write(
         *new_key,
         getattr(event, old_key.aspect) if body is None else body,
@@ -551,7 +554,7 @@ def copy_write(
             domain=old_key.domain, dot=dot_to_message(write.dot), context=[dot_to_message(dot) for dot in write.context]
         ),
         context=context,
-        provenance=event.provenance if event.HasField("provenance") else None,
+        provenance=read_provenance(old_key, siblings if is_merged else (write,), rank),
     )
 
 

@@ -230,26 +230,88 @@ def test_a_rotated_secret_is_kept_until_its_ciphertext_is_committed(fleet: Fleet
     assert not root.ctl("get policy global/sip -o json").json["policy"]["applyStatus"].get("manualChanges")
 
 
+def disconnect(fleet: Fleet, zone: Controller) -> None:
+    fleet.advance(seconds=3)
+    fleet.partition(zone)
+    fleet.advance(seconds=15)
+
+
 @pytest.mark.parametrize("strategy", ["master-wins", "last-write-wins"])
-def test_a_manual_change_survives_a_conflict_and_its_merge(fleet: Fleet, strategy: str) -> None:
+def test_a_manual_change_survives_a_merge_whichever_write_ranks_first(fleet: Fleet, strategy: str) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     root.ctl(f"set domain zone --conflict-strategy {strategy}")
     apply(fleet, policy("zone/sip", trunk="primary"))
-    fleet.partition(zone)
-    fleet.advance(seconds=15)
+    disconnect(fleet, zone)
     zone.ctl("set policy zone/sip --config app:trunk=backup --reason outage --yes")
     fleet.advance(seconds=1)
     apply(fleet, committed := policy("zone/sip", trunk="primary", port=1))
     reconnect(fleet, zone)
 
-    assert "open conflict" in apply(fleet, policy("zone/sip", port=2), code=KEPT).err
-    apply(fleet, policy("zone/sip", **configuration_of(root, "zone/sip")))
-    [conflict] = open_conflicts(zone)
-    zone.ctl("set conflict --keep-both", conflict.name)
-    fleet.advance(seconds=5)
+    assert "(outage)" in root.ctl("diff -f", fleet.directory / "fleet.yaml", code=ExitCode.DIFFERENT).out
     assert "(outage)" in apply(fleet, committed, code=KEPT).err
+    assert configuration_of(zone, "zone/sip") == {"trunk": "backup", "port": 1}
+
+    root.ctl("label policy zone/sip team=voice")
+    assert "trunk was changed manually" in apply(fleet, committed, code=KEPT).err
+    root.ctl("label policy zone/sip team-")
     apply(fleet, policy("zone/sip", trunk="backup", port=1))
     apply(fleet, policy("zone/sip", trunk="primary", port=2))
+
+
+@pytest.mark.parametrize("has_owner", [False, True])
+def test_the_first_apply_overrules_nothing_at_a_disconnected_site(fleet: Fleet, has_owner: bool) -> None:
+    root, zone, export = fleet.root, fleet.add_controller("zone"), fleet.directory / "export"
+    for name in ("sip", "web"):
+        zone.ctl(f"create policy zone/{name} --config app:port=1")
+    disconnect(fleet, zone)
+    root.ctl("export --domain zone", export)
+    if has_owner:
+        (export / "zone/policies/owner.yaml").write_text("owner: voice")
+    zone.ctl("set policy zone/sip --config app:port=2 --yes")
+    zone.ctl("delete policy zone/web --yes")
+    fleet.advance(seconds=1)
+    root.ctl("apply --yes -f", export / "zone/policies")
+    reconnect(fleet, zone)
+
+    assert not open_conflicts(root)
+    assert "web" not in root.ctl("get policies --domain zone").out
+    rejection = root.ctl("apply --yes -f", export / "zone/policies", code=KEPT)
+    assert "port was changed manually by user:alice" in rejection.err
+    assert configuration_of(zone, "zone/sip") == {"port": 2}
+
+
+def test_apply_changes_other_fields_but_closes_no_conflict(fleet: Fleet) -> None:
+    zone = fleet.add_controller("zone")
+    apply(fleet, policy("zone/sip", trunk="primary"))
+    disconnect(fleet, zone)
+    zone.ctl("set policy zone/sip --config app:trunk=backup --reason outage --yes")
+    fleet.advance(seconds=1)
+    apply(fleet, policy("zone/sip", trunk="spare"))
+    reconnect(fleet, zone)
+
+    assert "1 change applied" in apply(fleet, policy("zone/sip", trunk="spare", port=1)).err
+    rejection = apply(fleet, policy("zone/sip", trunk="third", port=1), code=KEPT)
+    assert "open conflict in spec.components.app.configuration.trunk" in rejection.err
+    assert open_conflicts(zone)
+
+    apply(fleet, policy("zone/sip", trunk="third", port=1), options="--take-over")
+    assert not open_conflicts(zone)
+
+
+def test_a_moved_node_keeps_the_manual_changes_of_a_merge(fleet: Fleet) -> None:
+    def node(domain: str, **spec: str) -> Document:
+        return {"node": {"name": "n1", "domain": domain, "spec": spec}}
+
+    zone = fleet.add_controller("zone")
+    apply(fleet, node("zone", region="a", zone="north"))
+    disconnect(fleet, zone)
+    zone.ctl("set node n1 --zone south --reason rewired")
+    fleet.advance(seconds=1)
+    apply(fleet, node("zone", region="b", zone="north"))
+    reconnect(fleet, zone)
+    fleet.root.ctl("set placement n1 --domain global")
+
+    assert "(rewired)" in apply(fleet, node("global", region="b", zone="north"), code=KEPT).err
 
 
 @pytest.mark.parametrize("edit", ["set policy {} --config app:port=9", "delete policy {}"])

@@ -6,7 +6,7 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from itertools import dropwhile
+from itertools import dropwhile, filterfalse
 from typing import Any
 
 from google.protobuf.field_mask_pb2 import FieldMask
@@ -35,7 +35,14 @@ from souverix.cli.session import Session
 from souverix.client import StatusCode
 from souverix.client.errors import ApiError, BadInput, ClientError
 from souverix.field_paths import changed_fields, encode_fields, leaf_values
-from souverix.manual_changes import MANUAL_DELETION_KEY, OWNER_LABEL, describe_changes, find_overwritten, paths_overlap
+from souverix.manual_changes import (
+    MANUAL_DELETION_KEY,
+    OWNER_LABEL,
+    describe_changes,
+    find_overwritten,
+    is_field_conflict,
+    paths_overlap,
+)
 from souverix.trust.secret_values import PREFIX
 from souverix.v1 import apply_pb2, domain_pb2, policy_pb2, rollout_pb2
 
@@ -102,17 +109,22 @@ class ResourceChange:
     @property
     def overwritten(self) -> str:
         """Describes the manual changes and open conflicts that the change overwrites. Empty if there are none."""
-        if self.before is None or not self.apply_status.manual_changes:
-            return self.manual_deletion
+        return describe_changes(self.overwritten_changes) or self.manual_deletion
+
+    @property
+    def overwritten_changes(self) -> list[apply_pb2.ManualChange]:
+        """The manual changes to the current resource, and the sides of its conflicts, that the change overwrites."""
+        if not self.apply_status.manual_changes:
+            return []
         paths = self.after and changed_fields(
             *(encode_fields(declared_fields(self.kind, side)) for side in (self.before, self.after))
         )
-        return describe_changes(find_overwritten(self.apply_status.manual_changes, paths))
+        return find_overwritten(self.apply_status.manual_changes, paths)
 
     @property
     def committed_paths(self) -> list[str]:
-        """The declared fields that contain a manual change. Empty during a conflict, which any write would close."""
-        changes = self.apply_status.manual_changes
+        """The declared fields that contain a manual change. Empty during a conflict that any write would close."""
+        changes = list(filterfalse(is_field_conflict, self.apply_status.manual_changes))
         if any(change.conflict and change.fields for change in changes):
             return []
         return self._select_declared(path for change in changes for path in change.fields)
@@ -121,7 +133,7 @@ class ResourceChange:
     def needs_recording(self) -> bool:
         """Whether an unchanged resource must be written, to record that the files now declare its values."""
         status = self.apply_status
-        is_new = not (status.managed or status.manual_changes)
+        is_new = not status.managed and all(map(is_field_conflict, status.manual_changes))
         return not self.blocker and (is_new or bool(self.committed_paths))
 
     @cached_property
@@ -261,7 +273,7 @@ def _protect_manual_changes(change: ResourceChange) -> ResourceChange:
     """Blocks a change that would overwrite a manual change or an open conflict."""
     if change.blocker or not (overwritten := change.overwritten):
         return change
-    if any(manual_change.conflict for manual_change in change.apply_status.manual_changes):
+    if any(manual_change.conflict for manual_change in change.overwritten_changes):
         remedy = "resolve the conflict (see `souverixctl get conflicts --open`)"
     elif change.action == "create":
         remedy = "remove the resource from the files"

@@ -115,8 +115,8 @@ def apply(session: Session, paths: Sequence[Path], prune: bool, take_over: bool,
     A policy is pruned only after the other policies for its nodes that declare the same components have finished
     rolling out. The command does not wait for rollouts or deferred prunes, and they do not affect its exit code.
 
-    A write or prune that would overwrite a manual change or an open conflict is refused. The other changes are applied,
-    and the exit code is 12. Make the same change in the files, or pass --take-over.
+    A write or prune that would overwrite a manual change or a field that is in conflict is refused. The other changes
+    are applied, and the exit code is 12. Make the same change in the files, or pass --take-over.
 
     If a resource is modified concurrently, its change is rejected, the other changes are still applied, and the exit
     code is 1. It is safe to run the command again.
@@ -173,7 +173,10 @@ def _create_writer(session: Session, changes: Sequence[ResourceChange]) -> Batch
 
 
 def _record_unchanged(session: Session, recordings: Sequence[ResourceChange]) -> None:
-    """Writes resources that already match their files, so that only later edits count as manual changes."""
+    """Writes resources that already match their files, so that only later edits count as manual changes.
+
+    These writes change no field, so they overrule nothing that a disconnected site has changed.
+    """
     writer = _create_writer(session, recordings)
     with session.output.progress() as progress:
         for change in progress.track(recordings, description="recording"):
