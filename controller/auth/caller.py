@@ -54,6 +54,8 @@ class Caller(NamedTuple):
     allows_version_skew: bool = False
     #: The certificate of a user. None for machines, and for users who presented a token or no credentials.
     certificate: IssuerCertificate | None = None
+    #: Whether the caller is the CLI or console of release 0.1.0, which warns about any field that it does not know.
+    is_first_release_cli: bool = False
 
     def require_restore_proof(self, action: str) -> None:
         """Raises `RestoreProofRequired` if `unproven_at` is set. `action` is a verb phrase for the error message."""

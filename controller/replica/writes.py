@@ -5,6 +5,7 @@ it.
 """
 
 import time
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
@@ -17,6 +18,7 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import OUTCOME_UNKNOWN, ForwardedStatus, NoRoute, ServiceError
 from controller.fleet.audit.entries import audit_drafts, audit_forwarding, audit_in_domains
 from controller.fleet.audit.names import audit_resource_name
+from controller.fleet.named_fields import find_named_conflicts, is_update
 from controller.fleet.provenance import Author, derive_provenance
 from controller.fleet.skew_admission import VersionSkewChecker
 from controller.fleet.twin.freshness import PeerReachability
@@ -29,7 +31,8 @@ from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Aspect, Key, StreamId
 from federation.events.merge import compute_conflict_id
 from federation.events.names import format_event_name
-from federation.fields.documents import Path
+from federation.fields.documents import STAMPED_ASPECTS, Path
+from federation.fields.stamps import keeps_all_stamps
 from federation.fields.values import closes_conflict
 from federation.rules.authority import WriteDecision, WriteRoute
 from federation.state.requests import request_digest
@@ -106,10 +109,13 @@ class WriteContext(NamedTuple):
     ) -> Write[B]:
         """Drafts an event, attributed to this request, that sets `aspect` of `subject` in `domain` to `body`.
 
-        See `Proposal.write` for `decides`. Raises `ManualChangeProtected` if the client is `apply` and the event would
-        overwrite a manual change.
+        See `Proposal.write` for `decides`, to which the fields that a client's update names are added. Raises
+        `ManualChangeProtected` if the client is `apply` and the event would overwrite a manual change.
         """
-        provenance = self.author and derive_provenance(self.proposal, Key(domain, subject, aspect), body, self.author)
+        key, author = Key(domain, subject, aspect), self.author
+        provenance = author and derive_provenance(self.proposal, key, body, author)
+        if author and not author.is_apply:
+            decides = (*decides, *find_named_conflicts(self.proposal, key, body, author.request))
         return self.proposal.write(
             domain,
             subject,
@@ -166,6 +172,7 @@ class _Decision(NamedTuple):
     positions: tuple[EventPosition, ...] = ()
     first_event: str = ""
     closed_conflicts: tuple[receipt_pb2.ClosedConflict, ...] = ()
+    is_unchanged: bool = False
 
 
 class Writer:
@@ -240,18 +247,22 @@ class Writer:
     async def complete_repeated_receipts(
         self, principal: str, receipts: Mapping[str, receipt_pb2.WriteReceipt]
     ) -> None:
-        """Sets `unconfirmed` and `closed_conflicts` in the receipts of retried requests, which are keyed by request ID.
+        """Sets `unconfirmed`, `closed_conflicts` and `unchanged` in the receipts of retried requests, by request ID.
 
         Retries are rare, so these values are read from the log instead of being cached. Raises `LogError`.
         """
         outcomes = (self._state.requests.get((principal, request_id)) for request_id in receipts)
+        writes: defaultdict[str, list[Write]] = defaultdict(list)
         for offset in sorted({outcome.offset for outcome in outcomes if outcome}):
             commits = await self._read_commits(offset, 1)
             async for domain, write in iter_in_slices(self._iter_writes(commits[:1])):
                 if write.principal == principal and (receipt := receipts.get(write.request_id)) is not None:
                     receipt.unconfirmed |= write.unconfirmed
+                    writes[write.request_id].append(write)
                     if closes_conflict(write):
                         receipt.closed_conflicts.append(_build_closed_conflict(domain, write))
+        async for request_id in iter_in_slices(writes):
+            receipts[request_id].unchanged = is_unchanged(writes[request_id])
 
     def _iter_writes(self, commits: Iterable[Commit]) -> Iterator[tuple[str, Write]]:
         """Yields the domain and content of every event that has not been pruned."""
@@ -370,9 +381,10 @@ class Writer:
         )
         # Only the last sequence number of each stream is needed: it covers those before it.
         positions = tuple({stream: write.sequence for stream, write in drafts}.items())
+        unchanged = is_update(call.request) and is_unchanged(write for _, write in drafts)
         if call.validate_only:
             proposal.revert(savepoint)
-            return _Decision(unconfirmed=unconfirmed, closed_conflicts=closed_conflicts)
+            return _Decision(unconfirmed=unconfirmed, closed_conflicts=closed_conflicts, is_unchanged=unchanged)
         if positions:
             record = call.caller.audit_record(call.method, call.request, details=details or None)
             record.resource, record.request_id = call.resource, call.request_id
@@ -384,6 +396,7 @@ class Writer:
             positions=positions,
             first_event=format_first_event_name(drafts),
             closed_conflicts=closed_conflicts,
+            is_unchanged=unchanged,
         )
 
     def _route(self, call: WriteCall, journal: Journal) -> WriteDecision:
@@ -436,7 +449,11 @@ class Writer:
     def _build_receipt(
         self, call: WriteCall, journal: Journal, decision: _Decision, offset: int | None, levels: Sequence[str]
     ) -> receipt_pb2.WriteReceipt:
-        receipt = receipt_pb2.WriteReceipt(unconfirmed=decision.unconfirmed, closed_conflicts=decision.closed_conflicts)
+        receipt = receipt_pb2.WriteReceipt(
+            unconfirmed=decision.unconfirmed,
+            closed_conflicts=decision.closed_conflicts,
+            unchanged=decision.is_unchanged,
+        )
         if call.validate_only and not decision.repeated:
             return receipt
         receipt.domain = call.domain
@@ -463,6 +480,12 @@ def _build_closed_conflict(domain: str, write: Write) -> receipt_pb2.ClosedConfl
     return receipt_pb2.ClosedConflict(
         name=f"conflicts/{conflict_id}", resource=audit_resource_name(domain, write.subject)
     )
+
+
+def is_unchanged(writes: Iterable[Write]) -> bool:
+    """Returns whether the events of an update leave the resource as it was, and overrule nothing."""
+    values = [write for write in writes if write.aspect in STAMPED_ASPECTS]
+    return bool(values) and all(keeps_all_stamps(write) and not closes_conflict(write) for write in values)
 
 
 def format_first_event_name(drafts: Sequence[tuple[StreamId, Write]]) -> str:

@@ -61,6 +61,9 @@ RESTORE_PROOF_METADATA = "souverix-restore-proof"
 #: Metadata key that overrides the version skew check if its value is "true".
 ALLOW_SKEW_METADATA = "souverix-allow-version-skew"
 
+#: Metadata key with which the Python client says that it knows `WriteReceipt.unchanged`.
+ACCEPT_METADATA = "souverix-accept"
+
 ANONYMOUS = "user:anonymous"
 
 #: Rate limit and burst for auditing rejected requests, so that a malicious or broken client cannot fill the log. The
@@ -105,6 +108,7 @@ def get_caller(context: grpc.aio.ServicerContext[Any, Any]) -> Caller:
         requires_current=READ_MODE_METADATA in metadata,
         allows_version_skew=metadata.get(ALLOW_SKEW_METADATA) == "true",
         certificate=certificate,
+        is_first_release_cli=client in CLIENTS and client != "api" and ACCEPT_METADATA not in metadata,
     )
 
 

@@ -8,6 +8,7 @@ from typing import Any
 from controller.auth.caller import Caller
 from controller.auth.methods import create_response, method_for_request
 from controller.fleet.desired.release_review import ReviewedRelease
+from controller.fleet.named_fields import is_update
 from controller.fleet.state_view import StateView
 from controller.replica.replica import Replica
 from controller.replica.writes import ForwardedWriteResult, LocalWriteResult, WriteCall, WriteContext
@@ -36,7 +37,7 @@ async def write(
     """Commits a write locally or forwards it to the master-of-record, and returns the response.
 
     If the request sets `validate_only`, nothing is committed. The response then shows the would-be result, and its
-    receipt lists only the conflicts that the write would close.
+    receipt says only which conflicts the write would close, and whether it would change nothing.
 
     Args:
         replica: The replica that received the request.
@@ -91,11 +92,21 @@ async def write(
     )
     if isinstance(result, ForwardedWriteResult):
         reply.ParseFromString(result.response)
-        return reply
-    if not previewed:
-        fill_response(replica.state, reply)
-    _add_receipts(reply, result.receipt, is_preview=request.validate_only)
+    else:
+        if not previewed:
+            fill_response(replica.state, reply)
+        _add_receipts(reply, result.receipt, is_preview=request.validate_only)
+    if hasattr(reply, "receipt") and reply.receipt.unchanged:
+        reply.receipt.unchanged = may_report_unchanged(request, caller)
     return reply
+
+
+def may_report_unchanged(request: Any, caller: Caller) -> bool:
+    """Returns whether the receipt for a request can have `unchanged`.
+
+    Only an update can. The CLI and console of release 0.1.0 would warn about the field, and ask for an upgrade.
+    """
+    return is_update(request) and not caller.is_first_release_cli
 
 
 def _add_receipts(reply: Any, receipt: WriteReceipt, *, is_preview: bool) -> None:
@@ -105,6 +116,8 @@ def _add_receipts(reply: Any, receipt: WriteReceipt, *, is_preview: bool) -> Non
     for result in getattr(reply, "results", (reply,)):
         if not is_preview:
             result.receipt.CopyFrom(receipt)
+        elif receipt.unchanged:
+            result.receipt.unchanged = True
         for conflict in closed_conflicts:
             if result is reply or conflict.resource == result.name:
                 result.receipt.closed_conflicts.append(conflict)

@@ -5,7 +5,7 @@ omitted if it is unambiguous.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -14,6 +14,7 @@ import click
 from souverix.cli.documents import Encrypt, edit_configuration, read_configuration, read_secret, split_assignment
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput
+from souverix.field_paths import quote_segment
 from souverix.settings.options import combined, option
 from souverix.v1 import node_pb2, policy_pb2
 
@@ -89,6 +90,15 @@ class _ComponentEdit:
                 f"specify one {flag} per component",
             )
 
+    def iter_paths(self) -> Iterator[str]:
+        """Yields the path of each value that the options name, relative to the component."""
+        yield from self.fields
+        if self.config_file is not None:
+            yield "configuration"
+        assigned_keys = (key for key, _ in (*map(split_assignment, self.assignments), *self.secrets))
+        for key in (*assigned_keys, *self.unset_keys):
+            yield ".".join(("configuration", *map(quote_segment, key.split("."))))
+
 
 class ComponentEdits:
     """The component options on a command line. An instance is falsy if no such option was given.
@@ -116,11 +126,11 @@ class ComponentEdits:
 
     def apply_to(
         self, spec: policy_pb2.PolicySpec | node_pb2.DesiredState, find_components: Callable[[], Collection[str]]
-    ) -> None:
-        """Applies the edits to the components in `spec`, and removes components that end up empty.
+    ) -> list[str]:
+        """Applies the edits to the components in `spec`, and returns the paths of the values that the options name.
 
-        If an option omits the component name, `find_components` is called to list the candidate names. Raises
-        `BadInput`.
+        Components that end up empty are removed. If an option omits the component name, `find_components` is called to
+        list the candidate names. Raises `BadInput`.
         """
         edits = self._edits
         if "" in edits:
@@ -130,6 +140,7 @@ class ComponentEdits:
             self._apply(edit, name, spec.components[name])
             if not spec.components[name].ByteSize():
                 del spec.components[name]
+        return [f"components.{quote_segment(name)}.{path}" for name in edits for path in edits[name].iter_paths()]
 
     def _apply(self, edit: _ComponentEdit, name: str, component: node_pb2.ComponentSpec) -> None:
         for field_name, value in edit.fields.items():

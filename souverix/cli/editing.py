@@ -12,14 +12,15 @@ import click
 from souverix.cli import options, verbs
 from souverix.cli.documents import parse_into, read_document
 from souverix.cli.output.json_yaml import write_yaml
-from souverix.cli.requests import retry_on_etag_mismatch, with_fingerprint
+from souverix.cli.requests import retry_on_etag_mismatch, with_fingerprint, with_named_fields
 from souverix.cli.resources import Resource
 from souverix.cli.session import Session
 from souverix.client.errors import ETAG_MISMATCH, ApiError, BadInput
+from souverix.field_paths import quote_segment
 
 LABELS_HELP = (
     "KEY=VALUE adds or updates a label, and KEY- removes it. Other labels are preserved, even if "
-    "another user changes them concurrently."
+    "another user changes them concurrently. A label that already has the value counts as no change."
 )
 
 
@@ -140,6 +141,8 @@ def write_labels(
         updated_resource = kind.message(name=name, etag=option_values.get("etag") or current_resource.etag)
         labels = {**current_resource.spec.labels, **changes}
         updated_resource.spec.labels.update({key: value for key, value in labels.items() if value is not None})
-        return kind.update(session, updated_resource, ["spec.labels"], option_values)
+        named_paths = (f"spec.labels.{quote_segment(key)}" for key in changes)
+        write_options = with_named_fields(option_values, current_resource, named_paths)
+        return kind.update(session, updated_resource, ["spec.labels"], write_options)
 
     return write() if option_values.get("etag") else retry_on_etag_mismatch(write)

@@ -6,7 +6,7 @@ Options are matched to fields by name, with `__` for nesting: `constraints__min_
 
 import hashlib
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import reduce
 from typing import Any
 
@@ -17,6 +17,7 @@ from souverix.cli.session import Session
 from souverix.client.client import Unary
 from souverix.client.errors import ETAG_MISMATCH, ApiError, BadInput
 from souverix.formatting import enum_name
+from souverix.manual_changes import is_field_conflict
 from souverix.settings.options import Decorator, combined, option
 
 #: Retry limit and interval for a read-modify-write. The delay lets a concurrent change replicate to an upstream
@@ -57,6 +58,17 @@ def with_fingerprint(option_values: Mapping[str, Any], *inputs: object) -> dict[
     content = sorted(item for item in option_values.items() if item[0] not in _RETRY_OPTIONS)
     fingerprint = hashlib.sha256(repr((inputs, content)).encode()).hexdigest()
     return {**option_values, "request_fingerprint": fingerprint}
+
+
+def with_named_fields(option_values: Mapping[str, Any], current: Any, paths: Iterable[str]) -> Mapping[str, Any]:
+    """Adds `named_fields` to the options of a read-modify-write, so that it closes only the conflicts at `paths`.
+
+    The list is sent only if the `current` resource has contested fields, because a controller of release 0.1.0 rejects
+    it. If a conflict opens after the read, the etag makes the write fail.
+    """
+    if not any(map(is_field_conflict, current.apply_status.manual_changes)):
+        return option_values
+    return {**option_values, "named_fields": list(paths)}
 
 
 def apply_options(message: Any, option_values: Mapping[str, Any]) -> list[str]:

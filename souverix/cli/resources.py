@@ -21,7 +21,15 @@ from souverix.cli.confirmation import MAX_NODES_WITHOUT_PROMPT, Subtree, any_of,
 from souverix.cli.documents import Encrypt, read_resource, reject_secret
 from souverix.cli.kinds import KINDS, RESOURCES
 from souverix.cli.output.output import as_document
-from souverix.cli.requests import apply_options, retry_on_etag_mismatch, send, unset, unset_option, with_fingerprint
+from souverix.cli.requests import (
+    apply_options,
+    retry_on_etag_mismatch,
+    send,
+    unset,
+    unset_option,
+    with_fingerprint,
+    with_named_fields,
+)
 from souverix.cli.results import Columns, present_details, present_rows, present_write
 from souverix.cli.session import Session, Verbs
 from souverix.client import StatusCode
@@ -394,8 +402,11 @@ class Resource:
             self._edit_components(session, resource, edits)
         return resource
 
-    def _edit_components(self, session: Session, resource: Any, edits: ComponentEdits) -> None:
-        """Applies the component options. An omitted component name is inferred from the spec or the selected nodes."""
+    def _edit_components(self, session: Session, resource: Any, edits: ComponentEdits) -> list[str]:
+        """Applies the component options, and returns the paths that they name.
+
+        An omitted component name is inferred from the spec or the selected nodes.
+        """
         spec, impact = resource.spec, self.node_impact
 
         def find_components() -> set[str]:
@@ -406,7 +417,7 @@ class Resource:
                 filter=impact.node_filter(spec) if impact else "",
             )
 
-        edits.apply_to(spec, find_components)
+        return edits.apply_to(spec, find_components)
 
     def add_set(self, example: str, extra_help: str = "", after: Callable[[Session, Any], None] | None = None) -> None:
         """Registers the `set KIND NAME` command. See `add_action` for `extra_help` and `after`."""
@@ -439,7 +450,7 @@ class Resource:
                 set_paths = apply_options(updated_resource.spec, option_values)
                 set_paths += unset(updated_resource.spec, option_values["unset"], set_paths)
                 if edits:
-                    self._edit_components(session, updated_resource, edits)
+                    named_paths = [*set_paths, *self._edit_components(session, updated_resource, edits)]
                     set_paths.append("components")
                 if not set_paths and not file:
                     raise BadInput("no changes specified", "specify a field to change, or a file with -f")
@@ -452,7 +463,8 @@ class Resource:
                 sent_resource = self.message()
                 sent_paths = {"name", "etag", *(f"spec.{path.partition('.')[0]}" for path in set_paths)}
                 FieldMask(paths=sent_paths).MergeMessage(updated_resource, sent_resource)
-                return self.update(session, sent_resource, paths, option_values)
+                write_options = with_named_fields(option_values, current_resource, map("spec.{}".format, named_paths))
+                return self.update(session, sent_resource, paths, write_options)
 
             reply = write() if etag else retry_on_etag_mismatch(write)
             suffix = f": {', '.join(replaced_fields).replace('_', ' ')}" if replaced_fields else ""

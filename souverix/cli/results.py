@@ -1,5 +1,6 @@
 """Result formatting shared by all resource kinds: colours, flags, ages and write outcomes."""
 
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import reduce
 from operator import attrgetter
@@ -9,6 +10,7 @@ from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 from rich.text import Text
 
+from souverix.cli.options import short_name
 from souverix.cli.output import describe
 from souverix.cli.output.output import Cell, escape_unprintable, styled
 from souverix.cli.output.table import EMPTY_CELL
@@ -233,9 +235,11 @@ def present_write(session: Session, reply: Message, summary: str, etag: str | No
 
     def show() -> None:
         if not receipt.domain and not receipt.repeated_request:
-            session.output.line("the request is valid; nothing was written (--dry-run)")
+            effect = " and would change nothing" if receipt.unchanged else ""
+            session.output.line(f"the request is valid{effect}; nothing was written (--dry-run)")
             return
-        parts = [summary, *(f"etag {value}" for value in etags if value), f"by {receipt.controller}"]
+        outcome = f"{_name_resource(reply)} unchanged" if receipt.unchanged else summary
+        parts = [outcome, *(f"etag {value}" for value in etags if value), f"by {receipt.controller}"]
         if receipt.durable_at:
             parts.append(f"durable at {', '.join(receipt.durable_at)}")
         session.output.line(*parts)
@@ -246,16 +250,30 @@ def present_write(session: Session, reply: Message, summary: str, etag: str | No
         session.output.note("this request was already applied; showing the original result")
 
 
+def _name_resource(reply: Message) -> str:
+    """Returns the kind and short name of the resource in an update's reply, as in "role binding zone/on-call"."""
+    resource = next((value for _, value in reply.ListFields() if hasattr(value, "etag")), None)
+    if resource is None:  # It was deleted after the update.
+        return "resource"
+    kind = re.sub(r"\B(?=[A-Z])", " ", resource.DESCRIPTOR.name).lower()
+    return f"{kind} {short_name(resource.name)}"
+
+
 def warn_about_writes(session: Session, receipts: Iterable[WriteReceipt]) -> None:
     """Warns about writes that are unconfirmed or not yet replicated, once per controller."""
     notes = []
     for receipt in receipts:
-        if receipt.unconfirmed:
+        if receipt.unconfirmed and receipt.unchanged:
+            notes.append(
+                f"{receipt.controller} cannot reach the master-of-record, and compared with the last value that it "
+                "knows; a change made there in the meantime stays in effect"
+            )
+        elif receipt.unconfirmed:
             notes.append(
                 f"written by {receipt.controller} autonomously; the write is unconfirmed until the "
                 "master-of-record has received it"
             )
-        if receipt.arrival_pending:
+        if receipt.arrival_pending and not receipt.unchanged:
             notes.append(
                 f"written by {receipt.controller}; the change will be visible at the connected "
                 "controller once it has been replicated"

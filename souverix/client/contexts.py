@@ -186,6 +186,7 @@ class Context:
             ("authorization", f"Bearer {token}" if token else ""),
             ("souverix-restore-proof", quote(self.restore_proof.strip(), errors="replace")),
             ("souverix-allow-version-skew", "true" if self.allow_version_skew else ""),
+            ("souverix-accept", "unchanged"),
             *AUDIT_METADATA.get(),
         )
         return tuple(pair for pair in pairs if pair[1])

@@ -19,6 +19,7 @@ from controller.auth.methods import create_response, method_for_request
 from controller.errors.exceptions import ForwardedStatus, ServiceError, partial_write
 from controller.errors.status import error_to_status
 from controller.features.nodes.writes import NodeWrite, prepare_create, prepare_update
+from controller.fleet.named_fields import is_update
 from controller.fleet.state_view import StateView
 from controller.fleet.twin.node import compute_node_etag
 from controller.replica.retrying_commits import split_submissions
@@ -26,6 +27,7 @@ from controller.replica.writes import (
     WriteContext,
     fill_positions,
     format_first_event_name,
+    is_unchanged,
     item_request_id,
     require_same_request,
 )
@@ -33,7 +35,7 @@ from controller.rpc.host import Host
 from controller.rpc.request_fields import check_enums
 from controller.rpc.services import ServicePart
 from controller.rpc.template_checks import TemplateChecker
-from controller.rpc.writes import write
+from controller.rpc.writes import may_report_unchanged, write
 from federation.errors import FederationError, InvalidField, InvalidWrite
 from federation.events.names import format_event_name
 from federation.state.requests import request_digest
@@ -144,22 +146,25 @@ class NodeBatches(ServicePart):
         errors: dict[str, FederationError] = {}
         first_events: dict[str, str] = {}
         retried_ids: dict[str, str] = {}
+        unchanged: dict[str, bool] = {}
 
         def decide(context: WriteContext) -> None:
             # The journal may call this function again with a new proposal.
             errors.clear()
             retried_ids.clear()
+            unchanged.clear()
             for change, _ in items:
                 savepoint = context.proposal.mark()
                 try:
                     if not batch.request_id:
-                        _decide_item(change, context)
+                        unchanged[change.subject] = _decide_item(change, context)
                         continue
                     request_id = item_request_id(batch.request_id, change.subject.partition("/")[2])
                     digest = request_digest(method, change.request)
                     earlier_digest = context.proposal.earlier_request(context.principal, request_id)
                     if earlier_digest is None:
-                        _decide_item(change, context._replace(request_id=request_id, request_digest=digest))
+                        item_context = context._replace(request_id=request_id, request_digest=digest)
+                        unchanged[change.subject] = _decide_item(change, item_context)
                         drafts = context.proposal.drafts_since(savepoint)
                         first_events[change.subject] = format_first_event_name(drafts)
                     else:
@@ -205,7 +210,12 @@ class NodeBatches(ServicePart):
                 repeated_receipts[retried_ids[change.subject]] = result.receipt
             elif result.receipt.event and change.subject in first_events:
                 result.receipt.event = first_events[change.subject]
+            if unchanged.get(change.subject):
+                result.receipt.unchanged = True
         await self._replica.writer.complete_repeated_receipts(caller.principal, repeated_receipts)
+        for change, result in items:
+            if result.receipt.unchanged:
+                result.receipt.unchanged = may_report_unchanged(change.request, caller)
 
     def _get_earlier_receipt(self, caller: Caller, request_id: str) -> receipt_pb2.WriteReceipt:
         """Returns the receipt for an item that was already written by an earlier batch with the same request ID."""
@@ -250,8 +260,8 @@ def _fail_item(item: _BatchItem, error: Exception, rejections: _Rejections) -> N
         rejections.append((error, item.change.request))
 
 
-def _decide_item(change: NodeWrite, context: WriteContext) -> None:
-    """Adds one batch item's write to the proposed commit and checks it against the applicable rules."""
+def _decide_item(change: NodeWrite, context: WriteContext) -> bool:
+    """Adds one batch item's write to the proposed commit, checks it, and returns whether it changes nothing."""
     savepoint = context.proposal.mark()
     # The item's update mask says which fields `apply` declares.
     context = context._replace(author=context.author and context.author._replace(request=change.request))
@@ -259,6 +269,7 @@ def _decide_item(change: NodeWrite, context: WriteContext) -> None:
     if context.check_rules is not None:
         context.check_rules(context, savepoint)
     context.check_skew(savepoint)
+    return is_update(change.request) and is_unchanged(write for _, write in context.proposal.drafts_since(savepoint))
 
 
 def _check_item(item: Any) -> None:

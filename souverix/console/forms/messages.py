@@ -85,6 +85,8 @@ def format_default_notice(action: FormAction, command_line: CommandLine, outcome
 def format_caveats(outcome: FormOutcome) -> str:
     """Returns caveats from the write receipts to append to a success message, each with a leading space."""
     receipts = [write.reply.receipt for write in outcome.writes if hasattr(write.reply, "receipt")]
+    if receipts and all(receipt.unchanged for receipt in receipts):
+        return " These values were already set, so nothing was changed."
     caveats = {
         "repeated_request": " This request was a duplicate, so no further changes were made.",
         "unconfirmed": (

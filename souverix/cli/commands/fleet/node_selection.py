@@ -36,11 +36,12 @@ def is_bulk_selection(name: str, option_values: Mapping[str, Any]) -> bool:
 
 
 def change_selected_nodes(
-    session: Session, option_values: Mapping[str, Any], change_node: Callable[[str, Mapping[str, Any]], object]
+    session: Session, option_values: Mapping[str, Any], change_node: Callable[[str, Mapping[str, Any]], Any]
 ) -> None:
     """Lists the selected nodes, asks for confirmation, and calls `change_node` with each node's name and the options.
 
-    Raises `ClientError` if any node could not be changed. Errors from the confirmation prompt propagate.
+    `change_node` returns the reply to its write. Raises `ClientError` if any node could not be changed. Errors from the
+    confirmation prompt propagate.
     """
     request = node_pb2.ListNodesRequest(page_size=1000)
     apply_options(request, option_values)
@@ -56,10 +57,11 @@ def change_selected_nodes(
     confirm(session, len(nodes), option_values)
     rejections: dict[str, str] = {}
     unknown_outcomes: dict[str, str] = {}
+    unchanged_count = 0
     with output.progress() as progress:
         for node in progress.track(nodes, description="nodes"):
             try:
-                change_node(node.name, {**option_values, "request_id": None})
+                unchanged_count += change_node(node.name, {**option_values, "request_id": None}).receipt.unchanged
             except ApiError as error:
                 failures = unknown_outcomes if error.outcome_unknown else rejections
                 failures[node.id] = str(error)
@@ -77,8 +79,9 @@ def change_selected_nodes(
         for heading, failures in (("ERROR", rejections), ("ERROR (OUTCOME UNKNOWN)", unknown_outcomes)):
             if failures:
                 output.table(("NODE", heading), list(failures.items()), "")
-    changed_count_text = format_count(len(nodes) - len(rejections) - len(unknown_outcomes), "node")
-    output.note("nothing was changed" if is_dry_run else f"{changed_count_text} changed")
+    changed_count_text = format_count(len(nodes) - len(rejections) - len(unknown_outcomes) - unchanged_count, "node")
+    unchanged_text = f", {unchanged_count:,} unchanged" if unchanged_count else ""
+    output.note("nothing was changed" if is_dry_run else f"{changed_count_text} changed{unchanged_text}")
     if unknown_outcomes:
         raise ClientError(
             f"the outcome is unknown for {len(unknown_outcomes)} of {format_count(len(nodes), 'node')}",

@@ -11,14 +11,14 @@ from souverix.cli.component_options import ComponentEdits, declaration_options, 
 from souverix.cli.documents import read_resource
 from souverix.cli.encryption import build_node_encryptor
 from souverix.cli.placement_warnings import warn_about_child_controllers
-from souverix.cli.requests import apply_options, retry_on_etag_mismatch, send, with_fingerprint
+from souverix.cli.requests import apply_options, retry_on_etag_mismatch, send, with_fingerprint, with_named_fields
 from souverix.cli.results import present_write
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput
 from souverix.settings.options import combined, option
 from souverix.v1 import node_pb2
 
-_DESIRED_STATE_MASK = FieldMask(paths=["desired_state", "etag"])
+_DESIRED_STATE_MASK = FieldMask(paths=["desired_state", "etag", "apply_status"])
 
 
 @verbs.create.command("node")
@@ -97,16 +97,20 @@ def set_desired_state(session: Session, name: str, replace: bool, etag: str | No
                 _, current_node = NODES.fetch(session, name, read_mask=_DESIRED_STATE_MASK)
                 updated_node.desired_state.components.MergeFrom(current_node.desired_state.components)
                 updated_node.etag = etag or current_node.etag
-            edits.apply_to(updated_node.desired_state, lambda: get_node_component_names(NODES.fetch(session, name)[1]))
+            component_paths = edits.apply_to(
+                updated_node.desired_state, lambda: get_node_component_names(NODES.fetch(session, name)[1])
+            )
+            named_paths = [f"desired_state.{path}" for path in (*set_paths, *component_paths)]
             set_paths.append("components")
         if not set_paths and not replace:
             raise BadInput("no changes specified", "set at least one field, such as --version sip=2.1.0")
         paths = ["desired_state"] if replace else [f"desired_state.{path}" for path in set_paths]
+        request.update_mask.paths[:] = paths
         if edits and not replace:
             NODES.check_update(current_node, updated_node, paths)
-        elif set_paths:  # Clearing the whole desired state erases nothing by accident.
+            return send(session, request, with_named_fields(option_values, current_node, named_paths))
+        if set_paths:  # Clearing the whole desired state erases nothing by accident.
             NODES.check_blind_update(session, updated_node, paths)
-        request.update_mask.paths[:] = paths
         return send(session, request, option_values)
 
     reply = write() if etag else retry_on_etag_mismatch(write)
