@@ -149,7 +149,9 @@ def enum_field_name(message: Any, field: str) -> str:
 
 def format_build(build: Any) -> str:
     """Formats a `Build`, as in "0.1.0, level 1", or returns "unknown" for an empty message."""
-    return f"{build.version}, level {build.feature_level}" if build.feature_level else "unknown"
+    if not build.feature_level:
+        return "unknown"
+    return f"{build.version or 'version unknown'}, level {build.feature_level}"
 
 
 def format_node_verification(component: Any) -> str:

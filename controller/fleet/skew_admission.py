@@ -14,7 +14,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from controller.fleet.skew.builds import read_build
+from controller.fleet.skew.builds import is_lagging, read_build
 from controller.fleet.state_view import exists, summarize_names
 from controller.fleet.twin.domain import is_known_domain
 from controller.fleet.twin.progress import is_revoked
@@ -59,10 +59,15 @@ def find_lagging_controllers(
     """Returns the builds, by controller ID, of the recipients of a domain's events that may not understand `level`."""
     builds = {state.controller: own_build}
     for related in state.authority.list_related((domain,)):
-        controller = state.authority.records[related].controller
-        if controller and is_known_domain(state, related) and not is_revoked(state, controller):
-            builds.setdefault(controller, read_build(state, related))
-    return {controller: build for controller, build in builds.items() if not build or build.feature_level < level}
+        if has_active_controller(state, related):
+            builds.setdefault(state.authority.records[related].controller, read_build(state, related))
+    return {controller: build for controller, build in builds.items() if is_lagging(build, level)}
+
+
+def has_active_controller(state: FederationState, domain: str) -> bool:
+    """Returns whether a domain in the tree has its own controller that receives events, as it is not revoked."""
+    controller = state.authority.records[domain].controller
+    return bool(controller) and is_known_domain(state, domain) and not is_revoked(state, controller)
 
 
 def require_override(errors: Iterable[VersionSkew], *, has_override: bool) -> dict[str, str]:

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 from controller.errors.exceptions import JournalClosed, JournalError, JournalOverloaded, WriteOutcomeUnknown
 from controller.eventlog.errors import CommitTooLarge, Fenced, HeadMoved, LogError, LogRequestRejected, LogUnavailable
 from controller.eventlog.port import MAX_COMMIT_BYTES, Head, Leadership, Log
-from controller.fleet.skew.stamping import build_stamping_check
+from controller.fleet.skew.stamping import StampingCheck
 from controller.replica.concurrent_clients import ConcurrentClients
 from controller.replica.epoch_nonce import EpochNonce
 from controller.scheduling.tasks import cancel_and_wait
@@ -129,7 +129,7 @@ class Journal:
         parent_ms: Callable[[], int | None] = lambda: None,
         get_own_build: Callable[[], Build | None] = lambda: None,
     ) -> None:
-        self._get_own_build = get_own_build
+        self._may_stamp = StampingCheck(state, identity.domain, get_own_build)
         self.identity = identity
         self.head = head
         self.clock = HybridClock(state.clock)
@@ -269,7 +269,7 @@ class Journal:
             self._signer,
             time.time_ns() // 1_000_000,
             self._parent_ms(),
-            build_stamping_check(self._state, self._get_own_build()),
+            self._may_stamp,
         )
         await self._fill_proposal(proposal)
         self._last_batch_size = len(self._in_flight)
@@ -303,6 +303,7 @@ class Journal:
             self._fail(JournalClosed(f"this replica stepped down as leader: {error}"))
             return
         applied_commit = self._state.apply(built_commit.commit.offset, built_commit.commit, built_commit.prepared)
+        self._may_stamp.on_commit(applied_commit)
         rebuild_error = self._on_applied(applied_commit, built_commit.commit, len(built_commit.data))
         if rebuild_error is None or not rebuild_error.affects_own_events:
             self._complete_in_flight(built_commit.commit.offset)

@@ -24,6 +24,7 @@ from souverix.trust.secret_values import REDACTED_PREFIX
 from souverix.v1 import command_pb2, controller_pb2, endorsement_pb2, job_pb2, node_pb2, policy_pb2, replica_pb2
 from souverix.version import FEATURE_LEVEL, MAX_SKEW_LEVELS, VERSION
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.levels import restart_at_level
 from tests.fleet.node_config import delivered_config
 from tests.fleet.replication import open_conflicts
 from tests.fleet.runtime import run_command
@@ -52,16 +53,6 @@ def assign_next_level(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str
 
     yield assign
     clear_caches()
-
-
-def restart_at_level(fleet: Fleet, level: int, *controllers: Controller) -> None:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("controller.replica.replica.FEATURE_LEVEL", level)
-        patch.setattr("controller.replica.replica.VERSION", f"0.{level}.0")
-        for controller in controllers:
-            controller.stop()
-            controller.start()
-    fleet.advance(seconds=RECONNECT_TIME_S)
 
 
 def write_unvalidated(fleet: Fleet, key: Key, change: Callable[[Any], object] | None = None) -> None:

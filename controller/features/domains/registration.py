@@ -19,6 +19,7 @@ from controller.features.domains.api import (
 )
 from controller.features.domains.governance import check_sync, write_domain
 from controller.fleet.replacement import has_used_keys, write_replacement
+from controller.fleet.skew.builds import record_joined_build
 from controller.fleet.trust import DomainTrust, read_domain_trust, trust_key, trust_on_path
 from controller.fleet.twin.domain import check_domain
 from controller.pki.ca_files import TreePosition, check_position
@@ -43,6 +44,7 @@ from souverix.trust.errors import TrustError
 from souverix.trust.generations import get_generation, highest_generation, next_generation
 from souverix.trust.identity import Kind
 from souverix.v1 import domain_pb2
+from souverix.v1.build_pb2 import Build
 
 _REPLACE_HINT = "to replace the controller, pass --replace with a new key and a new CA"
 
@@ -78,12 +80,14 @@ class ChildRegistration(ServicePart):
                 if request.replace and not has_used_keys(context.proposal, domain, child.public_key, None):
                     caller.require_restore_proof("replace a child controller")
                     self._replace(context, child, ca, request.reason)
+                    _record_feature_level(context, request, caller)
                     return
                 self._check_matches_registration(child, request)
             else:
                 caller.require_restore_proof("register a child controller")
                 self._check_matches_declaration(request)
                 self._add_child(context, child)
+                _record_feature_level(context, request, caller)
             if ca is None:
                 return
             if (trust := read_domain_trust(context.proposal, domain)) is not None:
@@ -208,6 +212,12 @@ class ChildRegistration(ServicePart):
             raise InvalidField(
                 "ca_certificate", f"is not a valid CA issued by an active CA of {parent}: {error}"
             ) from error
+
+
+def _record_feature_level(context: WriteContext, request: domain_pb2.RegisterChildRequest, caller: Caller) -> None:
+    if request.feature_level:
+        build = Build(feature_level=request.feature_level)
+        record_joined_build(context.proposal, request.domain_id, build, principal=caller.principal)
 
 
 def _parse_declaration(state: FederationState, request: domain_pb2.RegisterChildRequest) -> DomainDeclaration:

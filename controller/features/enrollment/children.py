@@ -14,7 +14,7 @@ from controller.fleet import recovery
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import CaUnavailable, EnrollmentRejected
-from controller.fleet.skew.builds import FIRST_BUILD, record_joined_build
+from controller.fleet.skew.builds import FIRST_BUILD, publish_build, record_joined_build
 from controller.fleet.state_view import StateView, get_resource_name
 from controller.fleet.trust import read_domain_trust
 from controller.pki.issuing import Issuer
@@ -97,6 +97,8 @@ class ChildJoinHandler:
                 self._use_token(proposal, token, record, key, request.signing_key, source)
                 build = request.build if request.HasField("build") else FIRST_BUILD
                 record_joined_build(proposal, spec.name, build, principal=f"token:{token.id}")
+                # The child's first sync then includes this controller's build, without which the child cannot stamp.
+                publish_build(proposal, self._replica.controller_build)
             if replacement is not None:
                 subject = f"controllers/{get_controller_id_for_domain(spec.name)}"
                 key_grant = KEY_GRANT.require(proposal, spec.name, subject)

@@ -41,6 +41,11 @@ def read_build(state_view: StateView, domain: str) -> Build | None:
     return _find_latest(_list_published(state_view, domain) or state_view.siblings(get_build_key(domain)))
 
 
+def is_lagging(build: Build | None, level: int) -> bool:
+    """Returns whether a controller may not understand a feature level. `build` is None if it is unknown."""
+    return build is None or build.feature_level < level
+
+
 def is_unpublished(state_view: StateView, domain: str, build: Build | None) -> bool:
     """Returns whether the controller of `domain` can and must publish `build`, which is None if not yet known."""
     is_member = domain in get_authority_table(state_view).records

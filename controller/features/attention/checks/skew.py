@@ -1,4 +1,4 @@
-"""Version skew: controllers that are too many releases apart, and records that this controller does not understand."""
+"""Version skew: controllers that are too old or too far apart, and records that this controller does not understand."""
 
 from collections.abc import Iterator
 
@@ -8,11 +8,14 @@ from controller.fleet.attention.rules import Severity
 from controller.fleet.audit.names import audit_resource_name
 from controller.fleet.node_flags import HAS_UNKNOWN_DATA, may_have_flags
 from controller.fleet.revisions.history import get_policy_for_key, read_policy_history
-from controller.fleet.skew.builds import read_build
+from controller.fleet.skew.builds import is_lagging, read_build
 from controller.fleet.skew.removed_features import explain_named_policy, explain_removed_action
+from controller.fleet.skew.stamping import FIELD_MERGE_LEVEL
 from controller.fleet.skew.unknown_data import DIRECTIVE_ASPECTS, list_unknown_features
+from controller.fleet.skew_admission import format_builds
 from controller.fleet.state_view import StateView, committed_state, exists, get_authority_table, summarize_names
 from controller.fleet.twin.domain import is_known_domain
+from controller.fleet.twin.progress import is_revoked
 from federation.events.aspects import CONTROLLER_BUILD, DESIRED_STATE, JOB, PLACEMENT
 from federation.state.applied import AppliedCommit, Topic, listens_to
 from souverix.formatting import format_build
@@ -25,8 +28,8 @@ MAX_NAMED_FEATURES = 5
 VERSION_SKEW = AttentionKind(
     attention_pb2.ATTENTION_KIND_VERSION_SKEW,
     weight=20,
-    title="{id} has an unsupported version skew",
-    group_title="{count} controllers in {domain} have an unsupported version skew",
+    title="{id} has a version skew",
+    group_title="{count} controllers in {domain} have a version skew",
     group_next_step="get controllers",
     has_start_time=False,
 )
@@ -43,7 +46,7 @@ UNSUPPORTED_DATA = AttentionKind(
 
 
 class VersionSkewTracker(Tracker):
-    """Compares each controller's feature level with those of its ancestors. A source is the controller's domain."""
+    """Checks each controller's feature level, also against its ancestors'. A source is the controller's domain."""
 
     @listens_to(Topic.AUTHORITY_CHANGES, CONTROLLER_BUILD)
     def affected_sources(self, applied: AppliedCommit) -> Iterator[str]:
@@ -57,27 +60,52 @@ class VersionSkewTracker(Tracker):
         return list(get_authority_table(self.state_view).records)
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
-        """Reports the first ancestor whose level is too far from that of the domain's controller."""
-        tree, build = get_authority_table(self.state_view), read_build(self.state_view, source)
-        if build is None or source not in tree.records or not is_known_domain(self.state_view, source):
+        """Reports a domain's controller if its level is too far from an ancestor's, or too low to merge by field."""
+        record = get_authority_table(self.state_view).records.get(source)
+        if record is None or not record.controller or not is_known_domain(self.state_view, source):
             return CheckResult()
-        for ancestor in tree.get_path(source) or ():
+        unsupported_skew = self._describe_unsupported_skew(source)
+        messages = list(filter(None, (unsupported_skew, self._describe_merge_lag(source, context.own_domain))))
+        if not messages:
+            return CheckResult()
+        condition = Condition(
+            VERSION_SKEW,
+            source,
+            f"controllers/{record.controller}",
+            Severity.HIGH if unsupported_skew else Severity.LOW,
+            context.now_ms,
+            ". ".join(messages),
+            "souverixctl get controllers",
+        )
+        return CheckResult((condition,))
+
+    def _describe_unsupported_skew(self, domain: str) -> str:
+        """Names the first ancestor whose level is too far from that of the domain's controller, if there is one."""
+        tree, build = get_authority_table(self.state_view), read_build(self.state_view, domain)
+        for ancestor in tree.get_path(domain) or ():
             upstream = read_build(self.state_view, ancestor)
-            if upstream is not None and abs(upstream.feature_level - build.feature_level) > MAX_SKEW_LEVELS:
-                controller = tree.records[source].controller
-                condition = Condition(
-                    VERSION_SKEW,
-                    source,
-                    f"controllers/{controller}",
-                    Severity.HIGH,
-                    context.now_ms,
-                    f"{controller} ({format_build(build)}) and {tree.records[ancestor].controller} "
-                    f"({format_build(upstream)}) are more than {MAX_SKEW_LEVELS} releases apart, so sync and bundle "
-                    "imports may fail; upgrade the older controller",
-                    "souverixctl get controllers",
+            if build and upstream and abs(upstream.feature_level - build.feature_level) > MAX_SKEW_LEVELS:
+                return (
+                    f"{tree.records[domain].controller} ({format_build(build)}) and "
+                    f"{tree.records[ancestor].controller} ({format_build(upstream)}) are more than {MAX_SKEW_LEVELS} "
+                    "releases apart, so sync and bundle imports may fail; upgrade the older controller"
                 )
-                return CheckResult((condition,))
-        return CheckResult()
+        return ""
+
+    def _describe_merge_lag(self, domain: str, own_domain: str) -> str:
+        """Names the domains whose writes are not stamped because of the domain's controller, if there are any."""
+        tree, build = get_authority_table(self.state_view), read_build(self.state_view, domain)
+        controller = tree.records[domain].controller
+        # A controller that has no peers does not publish its build.
+        if not is_lagging(build, FIELD_MERGE_LEVEL) or (build is None and domain == own_domain):
+            return ""
+        if is_revoked(committed_state(self.state_view), controller):
+            return ""
+        return (
+            f"{format_builds({controller: build})} keeps concurrent edits from merging in "
+            f"{', '.join(tree.get_path(domain) or (domain,))} and the subdomains of {domain}, so one whole value wins "
+            f"there; {'upgrade the controller' if build else 'sync with the controller, or import a bundle from it'}"
+        )
 
 
 class UnsupportedDataTracker(Tracker):

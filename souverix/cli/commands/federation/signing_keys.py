@@ -61,6 +61,12 @@ BATCH_COLUMNS: Columns = {
     type=options.EnumChoice(domain_pb2.DomainKind),
 )
 @option("--master-of-record CONTROLLER", "The domain's master-of-record. Default: the child.")
+@option(
+    "--feature-level N",
+    "The child's feature level, such as 2 for release 0.2.0. Default: unknown until the child syncs, so that "
+    "concurrent edits do not merge until then.",
+    type=click.IntRange(1, 1000),
+)
 @option("--replace", "Revoke the registered child's keys and CA, and trust these instead. Requires --reason.")
 @autonomy_and_sync_options
 @options.reason_option
