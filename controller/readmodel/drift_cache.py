@@ -151,7 +151,7 @@ def digest_node_inputs(
     """Returns a digest of the node records that determine its drift.
 
     Current tags are excluded, because only tags used by policies matter. `get_assigned_node` is only called if the node
-    has an assignment or a restore hold, or is expecting an assignment.
+    has an override, an assignment or a restore hold, or is expecting an assignment.
     """
     if bodies.get(DRIFT_WAIVER) is not None or limit_results.depends_on_time:
         return UNCACHEABLE
@@ -161,6 +161,8 @@ def digest_node_inputs(
     parts += spec.component_type.encode(), limit_results.serialize()
     if NODE_ASSIGNMENT in bodies or _expects_assignment(bodies.get(PLACEMENT), spec):
         parts += _iter_assignment_inputs(get_assigned_node())
+    if desired_state is not None and (invalid_components := get_assigned_node().invalid_override_components):
+        parts.append(repr(invalid_components).encode())
     if RESTORE_HOLD in bodies:
         for state, *differences in get_assigned_node().unexplained_components.values():
             parts.append(repr((state.name, get_declared_content(state), differences)).encode())
@@ -376,10 +378,12 @@ class DomainInputsCache:
     def _policy_inputs(self, history: PolicyHistory) -> bytes:
         """Serializes a policy's state in one domain, for hashing. Aborts can differ between domains."""
         key = Key(history.owner, history.subject, POLICY)
-        write = self._state.winner(key)
+        write, siblings = self._state.winner(key), self._state.siblings(key)
         values = (
             history.name,
             write and (write.dot, self._state.effective_hlc(key, write)),
+            # A merged value can change, or become invalid, while the top-ranked write stays the same.
+            write and len(siblings) > 1 and (write.raw, sorted(sibling.dot for sibling in siblings)),
             *map(id_or_empty, (history.current, history.target, history.stable, history.baseline)),
             history.local_retries,
             bool(history.site),  # A site tests a revision even if it skips its waves elsewhere.

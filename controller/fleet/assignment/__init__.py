@@ -6,6 +6,7 @@ node: it *pins* one revision of each policy, and the node receives the merge of 
 
 - `record` reads and writes the per-node record, and `assigned` computes the node's spec from it.
 - `guard` withholds components that are unsafe to deliver.
+- `invalid_merges` finds the components for which concurrent edits have merged into an invalid value.
 - `restore_holds` finds the components that a lost write has changed, and `restore_review` starts and ends their holds.
 - `rules` chooses a node's next revision, and `stepping` pins it.
 - `partial_changes` finds the nodes that get only part of a rollout's change.

@@ -39,6 +39,7 @@ from functools import cache, cached_property
 from controller.fleet.assignment.backlog_holds import HeldEdit, find_node_holds, holds_node, iter_held_edits
 from controller.fleet.assignment.evidence import is_down
 from controller.fleet.assignment.guard import OVERRIDE, RenderedSpec, render, why_version_unverified
+from controller.fleet.assignment.invalid_merges import find_invalid_components
 from controller.fleet.assignment.partial_changes import Change, find_hiding_source, find_untested_change
 from controller.fleet.assignment.record import (
     EXCLUSION_PREFIX,
@@ -78,6 +79,8 @@ from controller.fleet.state_view import StateView, committed_state
 from controller.fleet.supply.applications import find_application_blocker
 from controller.fleet.supply.installed import ContentMatch, compare_content, to_installed_component
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
+from federation.events.aspects import DESIRED_STATE, POLICY
+from federation.events.identifiers import Key
 from federation.events.incarnations import get_start_time_ms
 from federation.state.backlog_holds import BacklogHolds
 from federation.state.state import FederationState
@@ -105,6 +108,16 @@ class Assignments:
         self._merge_cache: dict[tuple[tuple[str, str, str], ...], EffectiveState] = {}
         self._changes: dict[str, Change] = {}
         self._held_edits: tuple[BacklogHolds, list[HeldEdit]] = (), []
+
+    @cached_property
+    def invalid_components(self) -> dict[str, dict[str, str]]:
+        """For each policy whose merged value is invalid, the components that this holds, with the reason."""
+        return {
+            name: reasons
+            for name, history in self.histories.items()
+            if history.exists
+            and (reasons := find_invalid_components(self.state_view, Key(history.owner, history.subject, POLICY), name))
+        }
 
     def read_node(self, subject: str) -> AssignedNode:
         """Reads the assignment of a node ("nodes/{id}")."""
@@ -215,6 +228,18 @@ class AssignedNode:
     def unexplained_components(self) -> Mapping[str, UnexplainedComponent]:
         """The components that have changed during a loss, ordered by name. Their assigned specs decide what is held."""
         return find_unexplained_components(self.state_view, self.domain, self.subject, self.report.actual)
+
+    @cached_property
+    def invalid_override_components(self) -> Mapping[str, str]:
+        """The components that are held because the merged value of the node's override is invalid, with the reason."""
+        return find_invalid_components(self.state_view, Key(self.domain, self.subject, DESIRED_STATE), OVERRIDE)
+
+    def find_invalid_components(self, effective: EffectiveState) -> Mapping[str, str]:
+        """Returns the components that an invalid merge of the override, or of a policy in `effective`, holds."""
+        reasons = self.invalid_override_components
+        for policy in effective.policies if self.assignments.invalid_components else ():
+            reasons = {**self.assignments.invalid_components.get(policy.name, {}), **reasons}
+        return reasons
 
     # Tags.
 
@@ -478,7 +503,8 @@ class AssignedNode:
 
     def _render(self, effective: EffectiveState) -> RenderedSpec:
         supply_policy = self.assignments.supply_policy
-        return render(effective, self.report.actual, supply_policy, self.domain, self.unexplained_components)
+        rendered = render(effective, self.report.actual, supply_policy, self.domain, self.unexplained_components)
+        return rendered.withhold(self.find_invalid_components(effective))
 
     def _describe_wait(self) -> str:
         """Describes why the node's assignment is not up to date yet, or returns an empty string."""

@@ -29,6 +29,13 @@ class RenderedSpec(NamedTuple):
     #: The guarded components that are held after a restore. They need not have a spec.
     held: frozenset[str] = frozenset()
 
+    def withhold(self, reasons: Mapping[str, str]) -> RenderedSpec:
+        """Returns the spec with more guarded components. A component that is already guarded keeps its reason."""
+        if not reasons:
+            return self
+        components = {name: spec for name, spec in self.components.items() if name not in reasons}
+        return self._replace(components=components, guarded={**reasons, **self.guarded})
+
 
 def render(
     effective: EffectiveState,

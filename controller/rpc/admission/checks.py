@@ -20,8 +20,10 @@ from controller.rpc.admission.change import RecordChange
 from federation.errors import AuthorityError, InvalidField, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import ATTESTATION, DOMAIN_SPEC
 from federation.events.features import PLACEHOLDER_ASPECTS
+from federation.fields.join import merge_fields
+from federation.fields.validation import find_violation
 from souverix.internal.v1 import records_pb2
-from souverix.v1 import access_pb2, artifact_pb2, domain_pb2, graph_pb2, lifecycle_pb2
+from souverix.v1 import access_pb2, artifact_pb2, domain_pb2, graph_pb2, lifecycle_pb2, policy_pb2
 
 #: Stages from which no transition leads back into service.
 _OUT_OF_SERVICE: Final = (
@@ -29,6 +31,23 @@ _OUT_OF_SERVICE: Final = (
     LifecycleStage.DECOMMISSIONING_EMERGENCY,
     LifecycleStage.RETIRED,
 )
+
+
+def check_merge_is_repaired(change: RecordChange[policy_pb2.PolicySpec]) -> None:
+    """Rejects an edit that would store an invalid merged policy, and so end its hold. Raises `WrongState`.
+
+    Any selection passes the static limits, but an edit of another field must not approve one that nobody has declared.
+    """
+    key, siblings = change.key, change.before.siblings(change.key)
+    if len(siblings) < 2 or change.old is None or change.new is None:
+        return
+    merge = merge_fields(key, siblings, change.after.state.rank)
+    sides = [sibling.body() for sibling in siblings]
+    if merge and merge.violation and (violation := find_violation(key.aspect, change.new, sides)):
+        raise WrongState(
+            f"concurrent edits have made {key.subject} invalid: {violation.message}",
+            next_step="fix these fields in the same edit, or resolve the conflict in `souverixctl get conflicts`",
+        )
 
 
 def check_binding(change: RecordChange[access_pb2.RoleBindingSpec]) -> None:

@@ -115,6 +115,7 @@ CHECKS: Final[dict[Aspect, tuple[AdmissionCheck, ...]]] = {
         severity_checks.check_artifact,
     ),
     POLICY: (
+        record_checks.check_merge_is_repaired,
         supply_checks.check_versions,
         purge_checks.check_policy,
         secret_checks.check_domains,
