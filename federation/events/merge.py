@@ -84,6 +84,7 @@ WIN_EXPLANATIONS = {
     ),
     conflict_pb2.WIN_REASON_LATER_WRITE: "it was written later",
     conflict_pb2.WIN_REASON_TIE_BREAK: "the timestamps are equal, and the tie was broken by controller ID",
+    conflict_pb2.WIN_REASON_PROTECTION: "it is more protective, and protections win over concurrent changes",
     conflict_pb2.WIN_REASON_REVOCATION: (
         "it revokes permissions, and revocations take precedence over concurrent changes"
     ),

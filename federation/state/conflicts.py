@@ -40,6 +40,9 @@ MAX_RECORDED_VALUES_BYTES = 192 * 1024
 MAX_RECORDED_FIELDS = 100
 _MAX_FIELD_CHARS = 120
 
+#: The length to which a record truncates the reason why a merged value is invalid.
+_MAX_VIOLATION_CHARS = 500
+
 
 @dataclass(slots=True)
 class UnrecordedConflict:
@@ -257,6 +260,7 @@ def build_conflict_record(conflict: UnrecordedConflict, rank: Rank, *, resolved:
     if merge:
         record.merged = not merge.sides
         record.fields.extend(format_path(path)[:_MAX_FIELD_CHARS] for path in merge.paths[:MAX_RECORDED_FIELDS])
+        record.violation = merge.violation.message[:_MAX_VIOLATION_CHARS] if merge.violation else ""
         record.protected = any(field_conflict.is_protection for field_conflict in merge.conflicts)
     for dot in conflict.dots:
         if dot not in conflict.siblings:

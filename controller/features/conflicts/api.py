@@ -3,12 +3,11 @@
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from typing import Any
 
-from google.protobuf import json_format
-
 from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
 from controller.features.conflicts.comparison import compare_conflict, find_merge_blocker
-from controller.fleet.state_view import StateView, committed_state, find_node_placement, get_conflict_ledger, timestamp
+from controller.features.conflicts.messages import build_conflict_message, get_conflict_state, is_same_write
+from controller.fleet.state_view import StateView, committed_state, find_node_placement, get_conflict_ledger
 from controller.fleet.twin.domain import is_known_domain
 from controller.fleet.twin.fields import parse_resource_id
 from controller.replica.node_rules import check_etag
@@ -23,20 +22,18 @@ from controller.rpc.services import ServicePart
 from controller.rpc.template_checks import TemplateChecker
 from controller.rpc.watches import Watch, to_watch_response
 from controller.rpc.writes import write
+from controller.scheduling.sliced_scan import iter_in_slices
 from federation.errors import InvalidField, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import AUTHORITY, CONFLICT, PLACEMENT
-from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Key
-from federation.events.invalid_values import remove_invalid
-from federation.events.merge import WIN_EXPLANATIONS, Siblings, compute_conflict_id, compute_etag, pick_winner
-from federation.fields.values import conflicting_writes
+from federation.events.merge import Siblings, compute_conflict_id, compute_etag, pick_winner
+from federation.fields.documents import EVERY_FIELD
+from federation.fields.values import conflicting_writes, find_merged_writes
 from federation.state.applied import AppliedCommit
-from federation.state.conflicts import build_conflict_values, format_value_event_name, get_recorded_win_reason
 from federation.state.state import FederationState
 from federation.writes.node_chains import get_next_epoch
-from souverix.internal.v1 import event_pb2, records_pb2
-from souverix.unknown_fields import format_paths, iter_unknown
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import conflict_pb2
 
 #: Greater than every timestamp. Subtracting from it sorts the newest first, in the ascending order that
@@ -55,18 +52,28 @@ class ConflictService(ServicePart):
         state_view: StateView = self._state
         if request.HasField("as_of_time"):
             state_view = await read_past_conflicts(self._replica, is_domain_in_scope, parse_as_of_time_ms(request))
+        records = get_conflict_ledger(state_view).recorded
+        if request.unstored_merges_only:
+            records = await _select_unstored_merges(state_view, is_domain_in_scope)
         newest_first = sorted(
             f"{END_OF_TIME - write.hlc:017x}/{conflict_id}"
-            for conflict_id, (key, write) in get_conflict_ledger(state_view).recorded.items()
+            for conflict_id, (key, write) in records.items()
             if is_domain_in_scope(key.domain)
-            and (not request.states or _get_conflict_state(state_view, conflict_id) in request.states)
+            and (not request.states or get_conflict_state(state_view, conflict_id) in request.states)
         )
-        return paginate(
+        response: conflict_pb2.ListConflictsResponse = paginate(
             request,
             newest_first,
             lambda sort_key: build_conflict_message(state_view, sort_key.partition("/")[2]),
             total_size=len(newest_first),
         )
+        if request.unstored_merges_only:
+            unrecorded_keys = {conflict.key for conflict in get_conflict_ledger(state_view).unrecorded.values()}
+            response.unrecorded_merge_count = sum(
+                is_domain_in_scope(key.domain) and _has_unstored_merge(state_view, key)
+                for key in unrecorded_keys.difference(key for key, _ in records.values())
+            )
+        return response
 
     async def get_conflict(
         self, request: conflict_pb2.GetConflictRequest, caller: Caller
@@ -93,7 +100,7 @@ class ConflictService(ServicePart):
     async def restore_conflict_value(
         self, request: conflict_pb2.RestoreConflictValueRequest, caller: Caller
     ) -> conflict_pb2.RestoreConflictValueResponse:
-        """Resolves a conflict by writing one of its values again, which supersedes all concurrent values.
+        """Resolves a conflict by writing one of its values, which differs from the others only in the contested fields.
 
         Raises `InvalidField` if no controller is specified, and `WrongState` if values of this kind cannot be restored.
         """
@@ -116,12 +123,12 @@ class ConflictService(ServicePart):
         def decide(context: WriteContext) -> None:
             values = _require_open_values(context.proposal, conflict_id, key)
             _check_etag(context.proposal, key, request.etag)
-            selected_write = next(value for value in values if _is_same_write(value, selected_value))
+            selected_write = next(value for value in values if is_same_write(value, selected_value))
             self._check_moved_node(context.proposal, key, caller, is_winner=selected_write is values[0])
             body = selected_write.body()
             if key.aspect == PLACEMENT:  # Nodes reject frames from an earlier epoch.
                 body.epoch = get_next_epoch(*(value.body_as(PLACEMENT).epoch for value in values))
-            context.write(*key, body)
+            context.write(*key, body, decides=EVERY_FIELD)
 
         return await write(
             self._replica,
@@ -136,32 +143,39 @@ class ConflictService(ServicePart):
     async def merge_conflict(
         self, request: conflict_pb2.MergeConflictRequest, caller: Caller
     ) -> conflict_pb2.MergeConflictResponse:
-        """Resolves a conflict by writing a value that combines the changes of all sides.
+        """Writes a value that combines the changes of all sides. After an automatic merge, that is the current value.
 
-        Raises `WrongState` if the conflict is no longer open, or if its values cannot be merged.
+        Raises `WrongState` if a later write has resolved the conflict, or if its values cannot be merged.
         """
         conflict_id, key = self._find_conflict(request.name)
         comparison, merged_value = await compare_conflict(self._replica, conflict_id)
         if merged_value is not None:
             await TemplateChecker().check(merged_value)
+        was_merged = self._state.conflicts.recorded[conflict_id][1].body_as(CONFLICT).merged
 
         # Raise blockers only inside the write: the request may be a retry, or may be forwarded to a controller that
         # retains more history.
         def decide(context: WriteContext) -> None:
-            _require_open_values(context.proposal, conflict_id, key)
-            _check_etag(context.proposal, key, request.etag)
-            if blocker := comparison.merge_blocker or find_merge_blocker(context.proposal, key):
+            proposal = context.proposal
+            has_conflict = bool(conflicting_writes(key, proposal.siblings(key), proposal.state.rank))
+            # Any record of the key stores its merged value, because the record of the latest merge may be missing.
+            is_merged = not has_conflict and (was_merged or _has_unstored_merge(proposal, key))
+            if not is_merged:
+                _require_open_values(proposal, conflict_id, key)
+            value = key.read(proposal) if is_merged else merged_value
+            if (blocker := find_merge_blocker(proposal, key)) or value is None:
                 raise WrongState(
-                    f"cannot keep both: {blocker}",
+                    f"cannot keep both: {blocker or comparison.merge_blocker or 'the values have changed'}",
                     subject=key.subject,
                     domain=key.domain,
                     next_step=f"choose one of the values in `souverixctl describe conflict {conflict_id}`",
                 )
-            context.write(*key, merged_value)
+            _check_etag(proposal, key, request.etag)
+            context.write(*key, value, decides=EVERY_FIELD)
 
         def fill_reply(state_view: StateView, reply: conflict_pb2.MergeConflictResponse) -> None:
             reply.conflict.CopyFrom(build_conflict_message(self._state, conflict_id))
-            if merged_value is not None:
+            if comparison.HasField("merged"):
                 reply.merged.CopyFrom(comparison.merged)
 
         resource = f"domains/{key.domain}/{key.subject}"
@@ -214,6 +228,25 @@ def _build_conflict_domain_filter(replica: Replica, request: Any) -> Callable[[s
     return lambda domain: is_domain_in_scope(domain) and (domain not in retired_domains or domain in requested_domains)
 
 
+def _has_unstored_merge(state_view: StateView, key: Key) -> bool:
+    """Returns whether the value of a key that is still in use exists only as a merge of concurrent writes."""
+    merged_writes = find_merged_writes(key, state_view.siblings(key), committed_state(state_view).rank)
+    return bool(merged_writes) and not find_merge_blocker(state_view, key)
+
+
+async def _select_unstored_merges(
+    state_view: StateView, is_domain_in_scope: Callable[[str], bool]
+) -> dict[str, tuple[Key, Write]]:
+    """Returns the newest record of each key that has an unstored merge, by conflict ID."""
+    recorded = get_conflict_ledger(state_view).recorded
+    newest = {key: (conflict_id, write) for conflict_id, (key, write) in recorded.items()}
+    return {
+        conflict_id: (key, write)
+        async for key, (conflict_id, write) in iter_in_slices(newest.items())
+        if is_domain_in_scope(key.domain) and _has_unstored_merge(state_view, key)
+    }
+
+
 class _ConflictView:
     """The watch view of open, new and resolved conflicts. Items are identified by resource name."""
 
@@ -258,85 +291,18 @@ class _ConflictView:
         return build_conflict_message(self._state, item.partition("/")[2])
 
 
-def _get_conflict_state(state_view: StateView, conflict_id: str) -> conflict_pb2.ConflictState:
-    conflicts = get_conflict_ledger(state_view)
-    key, _ = conflicts.recorded[conflict_id]
-    is_open = conflicts.open_keys.get(key) == conflict_id
-    return conflict_pb2.CONFLICT_STATE_OPEN if is_open else conflict_pb2.CONFLICT_STATE_RESOLVED
-
-
-def build_conflict_message(state_view: StateView, conflict_id: str) -> conflict_pb2.Conflict:
-    """Builds the API message for a recorded conflict."""
-    key, write = get_conflict_ledger(state_view).recorded[conflict_id]
-    is_globally_named = key.subject.startswith(("nodes/", "domains/"))
-    conflict = conflict_pb2.Conflict(
-        name=f"conflicts/{conflict_id}",
-        domain=key.domain,
-        resource=key.subject if is_globally_named else f"domains/{key.domain}/{key.subject}",
-        aspect=key.aspect,
-        state=_get_conflict_state(state_view, conflict_id),
-        record_time=timestamp(hlc_to_ms(write.hlc)),
-    )
-    if conflict.state == conflict_pb2.CONFLICT_STATE_OPEN:
-        # A timestamp cap or an authority transfer may have changed the winner since the conflict was recorded.
-        rank = committed_state(state_view).rank
-        values = build_conflict_values(key, conflicting_writes(key, state_view.siblings(key), rank), rank)
-    else:
-        records = committed_state(state_view).table.peek(key.domain, write.subject).get(CONFLICT, ())
-        full_record = next((record for record in records if record.dot == write.dot), write)
-        values = list(full_record.body_as(CONFLICT).siblings)
-    conflict.values.extend(_build_value_message(state_view, key, value) for value in values)
-    if reason := get_recorded_win_reason(values):
-        conflict.win_reason, conflict.win_explanation = reason, WIN_EXPLANATIONS[reason]
-    return conflict
-
-
-def _build_value_message(
-    state_view: StateView, key: Key, recorded_value: records_pb2.RecordedValue
-) -> conflict_pb2.ConflictValue:
-    value = conflict_pb2.ConflictValue(
-        principal=recorded_value.principal,
-        controller=recorded_value.controller,
-        sequence=recorded_value.sequence,
-        winner=recorded_value.winner,
-        unconfirmed=recorded_value.unconfirmed,
-        event=format_value_event_name(key.domain, key.aspect, recorded_value),
-    )
-    if recorded_value.effective_hlc:
-        value.write_time.CopyFrom(timestamp(hlc_to_ms(recorded_value.effective_hlc)))
-    event = _find_event(state_view, key, recorded_value)
-    if event.WhichOneof("body") == key.aspect:
-        body = getattr(event, key.aspect)
-        remove_invalid(body)
-        value.value.SetInParent()  # Distinguishes an empty value from an unknown one.
-        value.value.update(json_format.MessageToDict(body, preserving_proto_field_name=True))
-        if unknown_paths := format_paths(iter_unknown(body, enums=False)):
-            value.value["fields_from_newer_release"] = unknown_paths
-    return value
-
-
-def _find_event(state_view: StateView, key: Key, recorded_value: records_pb2.RecordedValue) -> event_pb2.Event:
-    """Finds a value's event in the conflict record or among the current writes. Returns an empty event if not found."""
-    raw_events = (write.raw for write in state_view.siblings(key) if _is_same_write(write, recorded_value))
-    return event_pb2.Event.FromString(recorded_value.event or next(raw_events, b""))
-
-
-def _is_same_write(write: Write, recorded_value: records_pb2.RecordedValue) -> bool:
-    event_id = (*write.origin, write.sequence)
-    return event_id == (recorded_value.controller, recorded_value.incarnation, recorded_value.sequence)
-
-
 def _require_open_values(state_view: StateView, conflict_id: str, key: Key) -> Siblings:
     """Returns the concurrent values of an open conflict. Raises `WrongState` if the conflict is resolved."""
     values = conflicting_writes(key, state_view.siblings(key), committed_state(state_view).rank)
     if values and compute_conflict_id(key, tuple(value.dot for value in values)) == conflict_id:
         return values
-    newer_id = committed_state(state_view).conflicts.open_keys.get(key) if values else None
+    ledger = committed_state(state_view).conflicts
+    newer_id = ledger.open_keys.get(key) if values else None
+    was_merged = ledger.recorded[conflict_id][1].body_as(CONFLICT).merged
+    outcome = "merged automatically in" if was_merged else "already resolved by a later write to"
     next_step = f"see the newer conflicts/{newer_id}" if newer_id else "write a new value instead"
     raise WrongState(
-        f"conflicts/{conflict_id} was already resolved by a later write to {key.subject}; {next_step}",
-        subject=key.subject,
-        domain=key.domain,
+        f"conflicts/{conflict_id} was {outcome} {key.subject}; {next_step}", subject=key.subject, domain=key.domain
     )
 
 

@@ -1,8 +1,8 @@
-"""Compares the values of a conflict with their common ancestor, and merges them if their changes do not overlap.
+"""Compares the values of a conflict with their common ancestor, and merges whole values whose changes do not overlap.
 
-This is a three-way merge as in version control, applied to fields instead of lines. Invariant: a merged value contains
-every side's changes and passes the validators for its aspect. Otherwise no merge is offered, and `merge_blocker`
-explains why. For example:
+Stamped values have already been merged as far as possible. For other values, such as writes by release 0.1.0, the
+common ancestor shows what each side changed (`keep_both.py`). Invariant: a merged value contains every side's changes
+and is valid. Otherwise no merge is offered, and `merge_blocker` explains why. For example:
 
     common ancestor  channel=1   power=20
     side A           channel=36  power=20
@@ -12,55 +12,48 @@ explains why. For example:
 If side B had also set channel=40, the changes would overlap and a user would have to choose one side.
 
 The causal context of a write identifies the writes that its author had seen, so the common ancestor is the newest write
-in the contexts of all sides. The ancestor is read from the event log. Nothing extra is stored or replicated, so a
-conflict can no longer be merged once compaction has removed the ancestor.
+in the contexts of all sides. The ancestor is read from the event log. Nothing extra is stored or replicated, so whole
+values can no longer be merged once compaction has removed the ancestor.
 """
 
 import asyncio
 import contextlib
-import json
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import reduce
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from google.protobuf.json_format import MessageToDict
-
-from controller.fleet.audit.changes import changes_between, truncate_value
+from controller.features.conflicts.keep_both import merge_edits
+from controller.features.conflicts.messages import read_full_record
+from controller.fleet.audit.changes import changes_between
+from controller.fleet.conflicts import format_fields, summarize_fields
 from controller.fleet.state_view import StateView, exists, find_node_placement
-from controller.fleet.twin.fields import check_desired_state, check_domain_spec, check_policy_spec
 from controller.readmodel.lineage import EventRef, merge_writes
 from controller.replica.replica import Replica
 from controller.rpc.admission.table import RULES
 from controller.rpc.history import HistoryReader, ReadLimitExceeded
 from federation.errors import InvalidWrite
-from federation.events.aspects import CONFLICT, DESIRED_STATE, DOMAIN_SPEC, EXISTENCE, NODE_SPEC, POLICY
+from federation.events.aspects import EXISTENCE
 from federation.events.causality import CausalContext, covers, join, meet
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Dot, Key, Origin
-from federation.events.merge import pick_winner
-from federation.limits.nodes import check_node_spec
+from federation.fields.documents import STAMPED_ASPECTS, Document, Path, is_within, to_document
+from federation.fields.join import merge_fields
+from federation.fields.validation import Violation, find_violation
+from federation.fields.values import read_value
 from federation.limits.values import check_labels, check_size
-from souverix.internal.v1 import event_pb2
-from souverix.protojson import parse_message
-from souverix.three_way_merge import Document, Path, merge_documents
+from federation.state.state import FederationState
+from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.v1 import conflict_pb2
 
 #: Maximum number of values that are compared.
 MAX_SIDES: Final = 16
 
-#: Maximum number of changes listed for one value, and of overlapping fields.
+#: Maximum number of changes listed for one value.
 MAX_LISTED_CHANGES: Final = 100
 
-#: Validators for the aspects whose fields can all be merged. In other aspects only labels are merged: for example, one
-#: side's role combined with the other side's members would grant access that nobody approved.
-_VALIDATORS: Final[dict[Aspect, Callable[[Any], None]]] = {
-    NODE_SPEC: check_node_spec,
-    DESIRED_STATE: check_desired_state,
-    POLICY: check_policy_spec,
-    DOMAIN_SPEC: check_domain_spec,
-}
-
+_MERGED: Final = "the current value merges the changes of all sides"
+_RESOLVED: Final = "the conflict is resolved"
 _NOT_RETAINED: Final = "the common base version is not retained on this controller"
 
 
@@ -68,53 +61,74 @@ class ComparisonResult(NamedTuple):
     """The outcome of comparing a conflict's values."""
 
     message: conflict_pb2.ConflictComparison
-    #: The validated value with the changes of all sides, or None if `message.merge_blocker` is set.
+    #: The value with the changes of all sides. None if the conflict is not open, or `message.merge_blocker` is set.
     merged: Any = None
 
 
 class _MergeBlocked(Exception):
     """The values cannot be compared or merged. The message tells the user why."""
 
+    def __init__(self, message: str, overlapping_fields: Sequence[str] = ()) -> None:
+        super().__init__(message)
+        self.overlapping_fields = overlapping_fields
+
 
 async def compare_conflict(replica: Replica, conflict_id: str) -> ComparisonResult:
     """Compares the values of a recorded conflict. Raises `LogError`."""
     state = replica.state
-    key, record = state.conflicts.recorded[conflict_id]
-    dots = [
-        Dot(Origin(sibling.controller, sibling.incarnation), sibling.sequence)
-        for sibling in record.body_as(CONFLICT).siblings
-    ]
+    key, _ = state.conflicts.recorded[conflict_id]
+    record = read_full_record(state, conflict_id)
     message, history = conflict_pb2.ConflictComparison(), _KeyHistory(replica, key)
+    sides, base = [], None
     try:
-        sides = await history.read_sides(dots)
+        sides = await history.read_sides(_list_side_dots(state, key, record))
         base = await history.get_value(reduce(meet, (side.context for side in sides)))
+    except _MergeBlocked as error:
+        message.base_blocker = str(error)
+    else:
         message.base_retained = True
-        for side in sides:
-            message.sides.add(
-                controller=side.origin.controller,
-                sequence=side.sequence,
-                diff=await asyncio.to_thread(_build_diff, key.aspect, base, side.body()),
-            )
-        if state.conflicts.open_keys.get(key) != conflict_id:
-            winning_write = state.winner(key)
-            if winning_write and not (key in state.conflicts.open_keys or find_merge_blocker(state, key)):
-                value = winning_write.body()
-                message.resolution = await _describe_resolution(history, base, sides, value)
-                message.current.CopyFrom(await asyncio.to_thread(_build_diff, key.aspect, base, value))
-            raise _MergeBlocked("the conflict is resolved")
+        for value, side in zip(record.siblings, sides, strict=True):
+            diff = await asyncio.to_thread(_build_diff, key.aspect, base, side.body())
+            message.sides.add(controller=value.controller, sequence=value.sequence, diff=diff)
+    if state.conflicts.open_keys.get(key) != conflict_id:
+        current_value = key.read(state)
+        if key in state.conflicts.open_keys or current_value is None or find_merge_blocker(state, key):
+            message.merge_blocker = message.base_blocker or _RESOLVED
+            return ComparisonResult(message)
+        if message.base_retained:
+            message.resolution = await _describe_resolution(history, record, sides, current_value)
+            message.current.CopyFrom(await asyncio.to_thread(_build_diff, key.aspect, base, current_value))
+        if not record.merged:
+            message.merge_blocker = message.base_blocker or _RESOLVED
+        elif message.base_retained:
+            message.merged.CopyFrom(message.current)
+        return ComparisonResult(message)
+    try:
         if blocker := find_merge_blocker(state, key):
             raise _MergeBlocked(blocker)
-        document, overlaps = await _merge_sides(history, sides)
-        if overlaps:
-            fields = [_format_field_path(key.aspect, path) for path in sorted(overlaps)[:MAX_LISTED_CHANGES]]
-            message.overlapping_fields.extend(fields)
-            raise _MergeBlocked(f"the changes overlap in {truncate_value(', '.join(fields))}")
-        merged_value = await asyncio.to_thread(_to_validated_value, key.aspect, document, base, sides)
+        if merge := merge_fields(key, state.siblings(key), state.rank):
+            _require_clean_merge(key.aspect, [conflict.path for conflict in merge.conflicts], merge.violation)
+        if message.base_blocker:
+            raise _MergeBlocked(message.base_blocker)
+        merged_value = await history.merge_whole_values(sides)
     except _MergeBlocked as error:
         message.merge_blocker = str(error)
+        message.overlapping_fields.extend(error.overlapping_fields)
         return ComparisonResult(message)
     message.merged.CopyFrom(await asyncio.to_thread(_build_diff, key.aspect, base, merged_value))
     return ComparisonResult(message, merged_value)
+
+
+def _list_side_dots(state: FederationState, key: Key, record: records_pb2.ConflictRecord) -> list[Dot]:
+    """Returns the write that shows each side's changes.
+
+    A record names the writes that changed the contested fields. A side may have changed other fields after that.
+    """
+    is_open = state.conflicts.open_keys.get(key) == record.conflict_id
+    siblings = state.siblings(key) if is_open and record.fields else ()
+    latest_dots = {write.origin: write.dot for write in siblings if not write.has_overruled}
+    dots = [Dot(Origin(value.controller, value.incarnation), value.sequence) for value in record.siblings]
+    return [latest_dots.get(dot.origin, dot) for dot in dots]
 
 
 def find_merge_blocker(state_view: StateView, key: Key) -> str:
@@ -123,7 +137,7 @@ def find_merge_blocker(state_view: StateView, key: Key) -> str:
     if aspect == EXISTENCE:
         return "one side deleted the resource, and another side changed or created it"
     has_labels = "labels" in aspect.message.DESCRIPTOR.fields_by_name
-    if aspect not in _VALIDATORS and not (aspect in RULES and has_labels):
+    if aspect not in STAMPED_ASPECTS and not (aspect in RULES and has_labels):
         return f"{aspect} values cannot be merged"
     placement = find_node_placement(state_view, subject, lived_in=domain)
     if placement is not None and placement.domain != domain:
@@ -162,7 +176,34 @@ class _KeyHistory:
         retained_context = join((write.context, write.dot) for write in latest_writes)
         if not all(covers(retained_context, dot) for dot in context):
             raise _MergeBlocked(_NOT_RETAINED)
-        return pick_winner(self._key, latest_writes, self._state.rank).body()
+        return self.read_value(latest_writes)
+
+    def read_value(self, siblings: Sequence[Write]) -> Any:
+        """Returns the value that readers get from concurrent writes."""
+        return read_value(self._key, tuple(siblings), self._state.rank).body()
+
+    async def merge_whole_values(self, sides: Sequence[Write]) -> Any:
+        """Merges the sides one at a time, each against the newest version that it shares with the preceding sides.
+
+        A single base is not enough. Two of three sides may share a change that one of them later reverted. Relative to
+        the version common to all three, that revert is invisible and would be lost.
+        """
+        aspect, value = self._key.aspect, sides[0].body()
+        overlaps: set[Path] = set()
+        for index, side in enumerate(sides[1:], 1):
+            merged_context = join((earlier.context, earlier.dot) for earlier in sides[:index])
+            base = await self.get_value(meet(merged_context, side.context))
+            merge = await asyncio.to_thread(merge_edits, self._key, base, value, side.body())
+            if merge is None:
+                raise _MergeBlocked("a value has fields that this controller version does not support")
+            value = merge.value.body()
+            overlaps.update(conflict.path for conflict in merge.conflicts)
+        # A merge tolerates a limit that one of its inputs breaks, and an intermediate result is such an input.
+        violation = await asyncio.to_thread(find_violation, aspect, value, [side.body() for side in sides])
+        _require_clean_merge(aspect, sorted(overlaps), violation)
+        if aspect not in STAMPED_ASPECTS:
+            await asyncio.to_thread(_check_label_merge, aspect, value, sides)
+        return value
 
     async def _read_retained(self, dots: Sequence[Dot]) -> list[Write]:
         try:
@@ -172,67 +213,49 @@ class _KeyHistory:
         return [event.write for event in events if event is not None]
 
 
-async def _merge_sides(history: _KeyHistory, sides: Sequence[Write]) -> tuple[Document, set[Path]]:
-    """Merges the sides one at a time, each against the newest version that it shares with the preceding sides.
-
-    A single base is not enough. Two of three sides may share a change that one of them later reverted. Relative to the
-    version common to all three, that revert is invisible and would be lost.
-    """
-    document = await asyncio.to_thread(_to_document, sides[0].body())
-    overlaps: set[Path] = set()
-    for index, side in enumerate(sides[1:], 1):
-        merged_context = join((earlier.context, earlier.dot) for earlier in sides[:index])
-        base_document = await asyncio.to_thread(
-            _to_document, await history.get_value(meet(merged_context, side.context))
+def _require_clean_merge(aspect: Aspect, overlaps: Sequence[Path], violation: Violation | None) -> None:
+    """Raises `_MergeBlocked` if a merge overrules a change, or its result is invalid."""
+    if overlaps:
+        raise _MergeBlocked(
+            f"the changes overlap in {summarize_fields(aspect, overlaps)}", format_fields(aspect, overlaps)
         )
-        side_document = await asyncio.to_thread(_to_document, side.body())
-        document, paths = await asyncio.to_thread(merge_documents, base_document, document, side_document)
-        overlaps.update(paths)
-    return document, overlaps
+    if violation:
+        raise _MergeBlocked(f"the merged value is invalid: {violation.message}")
 
 
-async def _describe_resolution(history: _KeyHistory, base: Any, sides: Sequence[Write], current_value: Any) -> str:
-    """Describes how the current value relates to the values of a resolved conflict."""
-    for side in sides:
-        if side.body() == current_value:
-            return f"the current value was written at {side.origin.controller}"
-    with contextlib.suppress(_MergeBlocked):
-        document, overlaps = await _merge_sides(history, sides)
-        merged_value = await asyncio.to_thread(_to_validated_value, sides[0].aspect, document, base, sides)
-        if not overlaps and merged_value == current_value:
-            return "the current value merges the changes of all sides"
-    return "a later write replaced the conflicting values"
+def _check_label_merge(aspect: Aspect, value: Any, sides: Sequence[Write]) -> None:
+    """Raises `_MergeBlocked` unless `value` is one side's value with valid labels.
 
-
-def _to_document(value: Any) -> Document:
-    """Converts a value to a dict of its user-editable fields. Raises `_MergeBlocked` if fields would be lost."""
-    document = MessageToDict(value, preserving_proto_field_name=True)
-    if parse_message(document, type(value)()) != value:
-        raise _MergeBlocked("a value has fields that this controller version does not support")
-    document.pop("config_hash", None)
-    # The JSON mapping omits empty maps, but removing the last label must not overlap with adding another one.
-    for field in value.DESCRIPTOR.fields:
-        if field.message_type and field.message_type.GetOptions().map_entry:
-            document.setdefault(field.name, {})
-    return document
-
-
-def _to_validated_value(aspect: Aspect, document: Document, base: Any, sides: Sequence[Write]) -> Any:
-    """Converts a merged document to the value to store. Raises `_MergeBlocked` if the value fails validation."""
-    no_labels = {"labels": None}
-    if aspect not in _VALIDATORS and all(
-        _to_document(side.body()) | no_labels != document | no_labels for side in sides
-    ):
+    In a kind that does not merge by field, the other fields belong together, like an artifact's digest and signature.
+    """
+    if _without_labels(value) not in (_without_labels(side.body()) for side in sides):
         raise _MergeBlocked(f"only the labels of {aspect} values can be merged")
-    value = parse_message(document, aspect.message())
     try:
         check_size(value, "spec")
-        check_labels(document.get("labels", {}), "spec")
-        if aspect in _VALIDATORS:
-            _VALIDATORS[aspect](value)
+        check_labels(value.labels, "spec")
     except InvalidWrite as error:
         raise _MergeBlocked(f"the merged value is invalid: {error}") from error
-    return value
+
+
+def _without_labels(value: Any) -> Document:
+    return {path: field for path, field in to_document(value).items() if not is_within(path, ("labels",))}
+
+
+async def _describe_resolution(
+    history: _KeyHistory, record: records_pb2.ConflictRecord, sides: Sequence[Write], current_value: Any
+) -> str:
+    """Describes how the current value relates to the values of a resolved conflict."""
+    if record.merged:
+        return _MERGED if history.read_value(sides) == current_value else "a later write changed the merged value"
+    for value, side in zip(record.siblings, sides, strict=True):
+        if side.body() == current_value:
+            return f"the current value was written at {value.controller}"
+        if value.event and getattr(event_pb2.Event.FromString(value.event), record.aspect) == current_value:
+            return f"the contested fields have the values from {value.controller}"
+    with contextlib.suppress(_MergeBlocked):
+        if await history.merge_whole_values(sides) == current_value:
+            return _MERGED
+    return "a later write replaced the conflicting values"
 
 
 def _build_diff(aspect: Aspect, base: Any, value: Any) -> conflict_pb2.ConflictDiff:
@@ -242,8 +265,3 @@ def _build_diff(aspect: Aspect, base: Any, value: Any) -> conflict_pb2.ConflictD
         diff.changes.add(field=field, old_value=old, new_value=new)
     diff.omitted_change_count = sum(1 for _ in changes)
     return diff
-
-
-def _format_field_path(aspect: Aspect, path: Path) -> str:
-    """Formats a path the way `changes_between` does."""
-    return truncate_value(".".join(json.dumps(name) if "." in name else name for name in (aspect, *path)))

@@ -4,7 +4,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Mapping
 
-from controller.features.conflicts.api import build_conflict_message
+from controller.features.conflicts.messages import build_conflict_message
 from controller.fleet.audit.names import audit_resource_name
 from controller.fleet.commands.delivery import DeliveryState, DeliveryTarget
 from controller.fleet.commands.messages import get_delivery_key, get_delivery_state
@@ -63,16 +63,16 @@ async def add_consequences(
 
 
 async def _find_conflicts(state: FederationState, event_ranges: Mapping[StreamId, range]) -> list[str]:
-    """Returns the IDs of the conflicts that involve any of `event_ranges`, open conflicts first."""
-    matches = [
-        (state.conflicts.open_keys.get(key) != conflict_id, conflict_id)
-        async for conflict_id, (key, write) in _iterate_cooperatively(state.conflicts.recorded.items())
+    """Returns the IDs of the conflicts that involve any of `event_ranges`, open ones first and merges last."""
+    matches = []
+    async for conflict_id, (key, write) in _iterate_cooperatively(state.conflicts.recorded.items()):
+        record = write.body_as(CONFLICT)
         if any(
             _contains_event(event_ranges, key, Origin(sibling.controller, sibling.incarnation), sibling.sequence)
-            for sibling in write.body_as(CONFLICT).siblings
-        )
-    ]
-    return [conflict_id for _, conflict_id in sorted(matches)]
+            for sibling in record.siblings
+        ):
+            matches.append((state.conflicts.open_keys.get(key) != conflict_id, record.merged, conflict_id))
+    return [conflict_id for *_, conflict_id in sorted(matches)]
 
 
 async def _find_undelivered_commands(

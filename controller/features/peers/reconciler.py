@@ -10,16 +10,16 @@ import time
 from collections.abc import Callable, Iterator
 
 from controller.fleet import log_rollback
-from controller.fleet.audit.entries import add_conflict_changes, write_audit
+from controller.fleet.audit.conflicts import build_conflict_entry
+from controller.fleet.audit.entries import write_audit
 from controller.fleet.pending_audit import PendingAudit
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from controller.scheduling.polling import until_next_poll_s
 from federation.events.aspects import AUTHORITY_RELEASE, CONFLICT
-from federation.events.identifiers import Dot, Key, Origin
-from federation.events.merge import WIN_EXPLANATIONS
+from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
-from federation.state.conflicts import build_conflict_record, format_value_event_name, get_recorded_win_reason
+from federation.state.conflicts import build_conflict_record
 from federation.state.state import FederationState
 from federation.writes.lost_changes import find_pending_lost_changes, write_deletion_conflicts
 from federation.writes.pending_records import (
@@ -33,7 +33,7 @@ from federation.writes.proposal import Proposal
 from federation.writes.repair import iter_preempted, reappend_masked, reappend_preempted
 from federation.writes.transfers import authority_key, find_pending_completions, find_pending_releases, release_key
 from souverix.internal.v1 import records_pb2
-from souverix.v1 import audit_pb2, authority_pb2, conflict_pb2
+from souverix.v1 import audit_pb2, authority_pb2
 
 #: Seconds between checks for clock-dependent work, which no commit triggers. An idle peer reports its clock twice per
 #: interval.
@@ -201,19 +201,13 @@ class FederationReconciler(Reconciler[str]):
         return self._write_conflicts if conflicts_to_record(self.state, self.controller_id) else None
 
     def _write_conflicts(self, proposal: Proposal) -> None:
-        """Writes a conflict record and an audit entry for each unrecorded conflict, up to the per-commit limit."""
+        """Writes a conflict record and an audit entry for each conflict or merge, up to the per-commit limit."""
         for conflict in conflicts_to_record(self.state, self.controller_id)[:MAX_CONFLICTS_PER_COMMIT]:
             is_open = self.state.conflicts.open_keys.get(conflict.key) == conflict.conflict_id
             record = build_conflict_record(conflict, self.state.rank, resolved=not is_open)
             subject = f"conflicts/{record.conflict_id}"
             proposal.write(record.domain, subject, CONFLICT, record, principal=self.principal)
-            entry = _build_conflict_audit_record(record)
-            writes = (
-                conflict.siblings.get(Dot(Origin(sibling.controller, sibling.incarnation), sibling.sequence))
-                for sibling in record.siblings
-            )
-            add_conflict_changes(entry, list(filter(None, writes)))
-            self.audit(proposal, record.domain, entry)
+            self.audit(proposal, record.domain, build_conflict_entry(conflict, record, self.state.rank))
             if proposal.is_full:
                 return
 
@@ -282,32 +276,3 @@ def _iter_drop_audit_records(
                 **{f"event.{index:02}": name for index, name in page},
             },
         )
-
-
-def _build_conflict_audit_record(record: records_pb2.ConflictRecord) -> audit_pb2.AuditRecord:
-    winner = next(
-        (format_value_event_name(record.domain, record.aspect, value) for value in record.siblings if value.winner), ""
-    )
-    omitted_count = sum(1 for sibling in record.siblings if not sibling.event)
-    details = {
-        "conflict": record.conflict_id,
-        "aspect": record.aspect,
-        "siblings": str(len(record.siblings)),
-        "winner": winner,
-    }
-    winners = sorted({sibling.controller for sibling in record.siblings if sibling.winner})
-    losers = sorted({sibling.controller for sibling in record.siblings if not sibling.winner})
-    message = f"the value of {', '.join(winners)} won over {', '.join(losers)}"
-    if reason := get_recorded_win_reason(record.siblings):
-        details["why"] = WIN_EXPLANATIONS[reason]
-        is_last_write_wins = reason == conflict_pb2.WIN_REASON_LATER_WRITE
-        message += " by last-write-wins" if is_last_write_wins else f" because {details['why']}"
-    if omitted_count:
-        details["values_omitted"] = str(omitted_count)
-    return audit_pb2.AuditRecord(
-        action="conflict.recorded",
-        resource=f"domains/{record.domain}/{record.subject}",
-        message=message,
-        origin=audit_pb2.AUDIT_ORIGIN_CONFLICT,
-        details=details,
-    )

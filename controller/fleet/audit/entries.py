@@ -6,12 +6,11 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from controller.fleet.audit.changes import Change, changes_between, truncate_value
+from controller.fleet.audit.changes import Change, changes_between
 from controller.fleet.audit.names import audit_resource_name, canonical_name
 from controller.fleet.log_rollback import has_recent_restore
 from federation.events import aspects
 from federation.events.aspects import AUDIT, DECLARED, EXISTENCE, PLACEMENT
-from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key, Lane
 from federation.events.merge import Siblings
 from federation.fields.values import read_value
@@ -169,15 +168,6 @@ def _write_domain_entries(
             }
             _write_domain_entries(proposal, record, {proposal.identity.domain: all_subjects})
             return
-
-
-def add_conflict_changes(record: audit_pb2.AuditRecord, writes: list[Write]) -> None:
-    """Adds the diff from each losing value of a conflict to the winning value, `writes[0]`."""
-    changes = (
-        change for loser in writes[1:] for change in changes_between(loser.aspect, loser.body(), writes[0].body())
-    )
-    add_changes(record, changes)
-    record.details["principals"] = truncate_value(", ".join(write.principal for write in writes))
 
 
 def add_changes(

@@ -16,6 +16,7 @@ _OBSERVATION_VERBS: Final = {
     "advisories.imported": "import",
     "node.maintenance_ended": "leave-maintenance",
     "conflict.recorded": "overrule",
+    "conflict.merged": "auto-merge",
     "constraints.overridden": "override",
     "certificate.renewed": "renew",
     "key.prepared": "prepare",

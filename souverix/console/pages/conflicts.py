@@ -45,6 +45,16 @@ def compare(conflict: conflict_pb2.Conflict) -> list[ConflictRow]:
     return sorted(rows, key=lambda row: not row.differs)
 
 
+def describe_outcome(conflict: conflict_pb2.Conflict, value: conflict_pb2.ConflictValue) -> str:
+    """Returns whether one side of an open conflict is "active", "partly active" or "overruled"."""
+    winners = {field.winning_controller for field in conflict.fields if field.winning_controller}
+    if len(winners) > 1:
+        return "partly active" if value.controller in winners else "overruled"
+    if conflict.violation and not winners:  # The invalid value combines the changes of all sides.
+        return "partly active"
+    return "active" if value.winner else "overruled"
+
+
 def _iter_leaves(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
     if isinstance(value, list) and any(isinstance(item, dict) for item in value):
         value = {str(number): item for number, item in enumerate(value, 1)}
@@ -68,7 +78,7 @@ COLUMNS: Columns = {
     "Domain": lambda conflict: conflict.domain,
     "Resource": lambda conflict: conflict.resource,
     "Aspect": lambda conflict: conflict.aspect,
-    "State": lambda conflict: enum_label(conflict, "state"),
+    "State": lambda conflict: "merged" if conflict.merged else enum_label(conflict, "state"),
     "Recorded": lambda conflict: conflict.record_time,
     "Authors (winner first)": lambda conflict: " | ".join(
         f"{side.principal} at {side.controller}" for side in conflict.values
@@ -77,6 +87,7 @@ COLUMNS: Columns = {
         f"{row.path}: {' | '.join(text or '(none)' for text in row.texts)}" for row in compare(conflict) if row.differs
     ),
     "Win reason": lambda conflict: conflict.win_explanation,
+    "Contested fields": lambda conflict: "\n".join(field.field for field in conflict.fields),
 }
 
 
@@ -108,6 +119,7 @@ async def list_conflicts(client: AsyncClient, path: Mapping[str, str], query: Ma
         "conflict_id": conflict_id,
         "denials": denials,
         "compare": compare,
+        "describe_outcome": describe_outcome,
         "comparisons": comparisons,
         "as_of_time": as_of_time,
     }
@@ -121,7 +133,13 @@ async def _load_preview(client: AsyncClient, outcome: FormOutcome) -> Mapping[st
         for side in conflict.values
         if side.controller == request.controller and request.sequence in (0, side.sequence)
     )
-    return {"conflict": conflict, "rows": compare(conflict), "selected_value": selected_value}
+    return {
+        "conflict": conflict,
+        "rows": compare(conflict),
+        "selected_value": selected_value,
+        "is_in_effect": describe_outcome(conflict, selected_value) == "active",
+        "describe_outcome": describe_outcome,
+    }
 
 
 async def _build_restore_notice(client: AsyncClient, outcome: FormOutcome) -> str:
@@ -136,7 +154,7 @@ async def _build_merge_notice(client: AsyncClient, outcome: FormOutcome) -> str:
 
 _RESTORE = FormAction(
     "Restore this value",
-    "Resolves the conflict by replacing all other values with this one. Nodes receive it like any other change.",
+    "Resolves the conflict by setting the fields that differ to this value. Nodes receive it like any other change.",
     "set conflict {name}",
     (Field("winner", is_required=True), Field("sequence")),
     preview=Panel("conflict-preview", _load_preview),

@@ -5,7 +5,10 @@ from typing import Final
 
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
 from controller.features.attention.state_check import CheckContext, Tracker, domain_check
+from controller.fleet.assignment.redundancy_groups import find_group_rule
 from controller.fleet.attention.rules import Severity
+from controller.fleet.audit.changes import truncate_value
+from controller.fleet.conflicts import list_controllers, summarize_fields
 from controller.fleet.pending_audit import SUPERSEDED_WRITE
 from controller.fleet.state_view import (
     StateView,
@@ -15,10 +18,12 @@ from controller.fleet.state_view import (
     get_conflict_ledger,
     get_effective_ms,
 )
-from federation.events.aspects import AUTHORITY, CONFLICT, DESIRED_STATE, EXISTENCE, LIFECYCLE, PLACEMENT, POLICY
+from federation.events.aspects import AUTHORITY, CONFLICT, DOMAIN_SPEC, EXISTENCE, NODE_SPEC, PLACEMENT
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write, aspect_by_name
 from federation.events.identifiers import Key
+from federation.fields.documents import STAMPED_ASPECTS, iter_differences, to_document
+from federation.fields.join import FieldMerge, merge_fields
 from federation.state.applied import AppliedCommit
 from federation.state.state import AuditItem
 from souverix.v1 import attention_pb2, audit_pb2
@@ -38,15 +43,9 @@ AUTHORITY_MISMATCH = AttentionKind(
     group_next_step="describe domain {domain}",
 )
 
-#: Conflict severity by aspect. These aspects have a wide impact, such as a node's placement or the state of many nodes.
-#: Conflicts in other aspects have low severity.
-CONFLICT_SEVERITIES: Final = {
-    PLACEMENT: Severity.HIGH,
-    EXISTENCE: Severity.HIGH,
-    POLICY: Severity.MEDIUM,
-    DESIRED_STATE: Severity.MEDIUM,
-    LIFECYCLE: Severity.MEDIUM,
-}
+#: The fields that only describe a resource. All other fields of the kinds that merge by field reach a node, or protect
+#: the fleet.
+_DESCRIPTIVE_FIELDS: Final = frozenset({"display_name", "kind", "labels", "reason", "region", "zone"})
 
 
 def check_conflict(state_view: StateView, key: Key) -> CheckResult:
@@ -60,7 +59,11 @@ def check_conflict(state_view: StateView, key: Key) -> CheckResult:
     if conflict_id is None or recorded_conflict is None:
         return CheckResult()
     writes = state_view.siblings(key)
-    kind, severity = CONFLICT_OPEN, CONFLICT_SEVERITIES.get(key.aspect, Severity.LOW)
+    merge = merge_fields(key, writes, committed_state(state_view).rank)
+    kind, severity = (
+        CONFLICT_OPEN,
+        Severity.HIGH if _affects_node_or_protection(state_view, key, merge) else Severity.LOW,
+    )
     next_step = f"souverixctl describe conflict {conflict_id}"
     if key.aspect == EXISTENCE:
         # Omit the writer of the "exists" value, which may only be the controller that detected the concurrent change.
@@ -75,6 +78,14 @@ def check_conflict(state_view: StateView, key: Key) -> CheckResult:
         master_of_record = winner.body_as(AUTHORITY).master_of_record if winner is not None else ""
         message = f"{claimants} were each declared master-of-record; {master_of_record} takes precedence"
         next_step = f"souverixctl describe domain {key.domain}"
+    elif merge:
+        fields = summarize_fields(key.aspect, merge.paths)
+        outcome = "only one value is in effect"
+        if merge.violation:
+            outcome = f"the merged value is invalid: {truncate_value(merge.violation.message)}"
+        elif any(conflict.is_protection for conflict in merge.conflicts):
+            outcome = "the more protective value is in effect"
+        message = f"{_format_writers(merge.sides)} concurrently changed {fields} of {key.subject}; {outcome}"
     else:
         message = (
             f"{_format_writers(writes)} concurrently changed the {key.aspect} of {key.subject}; only one value "
@@ -89,8 +100,26 @@ def check_conflict(state_view: StateView, key: Key) -> CheckResult:
     return CheckResult((condition,))
 
 
+def _affects_node_or_protection(state_view: StateView, key: Key, merge: FieldMerge | None) -> bool:
+    """Returns whether an open conflict is about more than descriptions. `merge` is None if whole values conflict."""
+    if key.aspect not in STAMPED_ASPECTS:
+        return key.aspect in (PLACEMENT, EXISTENCE)
+    if merge:
+        paths = list(merge.paths)
+    else:
+        first, *others = (to_document(write.body()) for write in state_view.siblings(key))
+        paths = [path for other in others for path, _, _ in iter_differences(first, other)]
+    if (
+        key.aspect == NODE_SPEC
+        and (rule := find_group_rule(state_view, key.domain))
+        and ("labels", rule.label) in paths
+    ):
+        return True
+    return any(path[0] not in _DESCRIPTIVE_FIELDS and (key.aspect, path[0]) != (DOMAIN_SPEC, "tags") for path in paths)
+
+
 def _format_writers(writes: Iterable[Write]) -> str:
-    return " and ".join(sorted({write.origin.controller for write in writes}))
+    return " and ".join(list_controllers(writes))
 
 
 class ConflictTracker(Tracker):

@@ -1,11 +1,13 @@
 """Compares a resource before and after a dry run. Values are formatted as in the audit log, which hides secrets."""
 
-from collections.abc import Collection, Iterator
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.audit.changes import Change, changes_between, truncate_value
 from controller.fleet.audit.entries import TRUNCATED, UNAUDITED_ASPECTS, add_changes
+from controller.fleet.conflicts import format_fields
 from controller.fleet.revisions.decisions import DecisionLog
 from controller.fleet.revisions.history import PolicyHistory, Revision, read_policy_history, with_snapshot
 from controller.fleet.rollouts.jobs import Job, read_job
@@ -14,9 +16,12 @@ from controller.fleet.supply.policy_evaluator import recorded_verdict
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.bundle.resources import KINDS, Resource
 from federation.events.aspects import ARTIFACT, ARTIFACT_CONTENT, ARTIFACT_VERDICT, EXISTENCE
+from federation.events.causality import has_seen
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
-from federation.fields.values import conflicting_writes
+from federation.fields.documents import STAMPED_ASPECTS, Path
+from federation.fields.join import FieldMerge, merge_fields
+from federation.fields.values import conflicting_writes, find_merged_writes
 from federation.state.deletions import find_lost_values
 from federation.state.state import FederationState
 from souverix.formatting import enum_name
@@ -54,13 +59,13 @@ class ResourceDiff:
         kind = KINDS.get(self._resource.collection, controller_pb2.BUNDLE_CHANGE_KIND_OTHER)
         authors = {*principals, *self._iter_authors()} - {""}
         users = {author for author in authors if not author.startswith(_MACHINES)}
-        conflicts = list(self._iter_conflicts())
+        conflicts, merges = list(self._iter_conflicts()), list(self._iter_merges())
         # The exporter chooses the principals, so they alone must not decide that a change is hidden.
-        is_edited = users or conflicts or self._has_new_editable_value()
+        is_edited = users or conflicts or merges or self._has_new_editable_value()
         if kind == controller_pb2.BUNDLE_CHANGE_KIND_OTHER and not is_edited:
             return None
         fields = list(self._iter_fields())
-        if self._existed == self._exists and not (fields or conflicts):
+        if self._existed == self._exists and not (fields or conflicts or merges):
             return None
         budgeted = audit_pb2.AuditRecord()
         add_changes(budgeted, fields, budget_chars=MAX_DIFF_CHARS)
@@ -73,6 +78,7 @@ class ResourceDiff:
             fields=shown_fields,
             omitted_field_count=len(fields) - len(shown_fields),
             conflicts=conflicts,
+            merges=merges,
         )
 
     @property
@@ -190,6 +196,9 @@ class ResourceDiff:
         """Yields the conflicts between an imported write and a write that the controller already has."""
         for aspect in sorted(self._new_values.keys() - UNAUDITED_ASPECTS):
             key = Key(*self._resource, aspect)
+            if merge := merge_fields(key, self._new_values[aspect], self._after.rank):
+                yield from self._iter_field_conflicts(key, merge)
+                continue
             writes = conflicting_writes(key, self._new_values[aspect], self._after.rank)
             local_writes = [write for write in writes if self._is_old(write, aspect)]
             if 0 < len(local_writes) < len(writes):
@@ -199,9 +208,54 @@ class ResourceDiff:
         if lost_writes and not find_lost_values(self._old_values):
             deletion = self._new_values[EXISTENCE][0]
             for write in (deletion, *lost_writes):
-                if self._is_old(write, write.aspect):
+                # A lost change can be a stamp in a later write.
+                old_values = self._old_values.get(write.aspect, ())
+                if any(old.dot == write.dot or has_seen(old.context, *write.dot) for old in old_values):
                     yield _build_conflict(EXISTENCE, write, deletion)
                     break
+
+    def _iter_field_conflicts(self, key: Key, merge: FieldMerge) -> Iterator[controller_pb2.BundleConflict]:
+        """Yields the fields that an imported and a local change contest, grouped by local author and outcome."""
+        paths_by_outcome: defaultdict[tuple[str, bool], list[Path]] = defaultdict(list)
+        for conflict in merge.conflicts:
+            changes = [change for change in (conflict.winner, *conflict.overruled) if change]
+            if local_change := self._find_local_side(key, changes):
+                paths_by_outcome[local_change.principal, local_change is conflict.winner].append(conflict.path)
+        for (author, local_wins), paths in paths_by_outcome.items():
+            yield controller_pb2.BundleConflict(
+                aspect=key.aspect,
+                local_author=truncate_value(author),
+                local_wins=local_wins,
+                fields=format_fields(key.aspect, paths),
+            )
+        if merge.violation and (local_write := self._find_local_side(key, merge.sides)):
+            yield controller_pb2.BundleConflict(
+                aspect=key.aspect,
+                local_author=truncate_value(local_write.principal),
+                local_wins=True,
+                fields=format_fields(key.aspect, merge.paths),
+                violation=truncate_value(merge.violation.message),
+            )
+
+    def _iter_merges(self) -> Iterator[controller_pb2.BundleMerge]:
+        """Yields the automatic merges of an imported write with a write that the controller already has."""
+        for aspect in sorted(self._new_values.keys() & STAMPED_ASPECTS):
+            key = Key(*self._resource, aspect)
+            writes = find_merged_writes(key, self._new_values[aspect], self._after.rank)
+            if local_write := self._find_local_side(key, writes):
+                yield controller_pb2.BundleMerge(aspect=aspect, local_author=truncate_value(local_write.principal))
+
+    def _find_local_side(self, key: Key, changes: Sequence[Write]) -> Write | None:
+        """Returns the first of `changes` that the controller already has, unless the import brings none of them."""
+        local_changes = [
+            change
+            for change in changes
+            if any(
+                sibling.dot == change.dot or has_seen(sibling.context, *change.dot)
+                for sibling in self._old_values.get(key.aspect, ())
+            )
+        ]
+        return local_changes[0] if 0 < len(local_changes) < len(changes) else None
 
 
 def read_verdict(state: FederationState, artifact: Resource) -> artifact_pb2.ArtifactVerdict | None:

@@ -104,7 +104,12 @@ def _format_change(change: controller_pb2.BundleChange) -> Iterator[str]:
         yield f"  and {format_count(change.omitted_field_count, 'more field')}"
     for conflict in change.conflicts:
         outcome = "stays in effect" if conflict.local_wins else "is replaced"
-        yield f"  conflict: the local edit by {conflict.local_author} {outcome} ({conflict.aspect})"
+        if conflict.violation:
+            outcome = f"is merged, but the result is invalid: {conflict.violation}"
+        scope = ", ".join(conflict.fields) or conflict.aspect
+        yield f"  conflict: the local edit by {conflict.local_author} {outcome} ({scope})"
+    for merge in change.merges:
+        yield f"  merge: the local edit by {merge.local_author} is kept ({merge.aspect})"
 
 
 def _describe_release(release: controller_pb2.BundleRelease) -> str:

@@ -1,19 +1,21 @@
-"""Commands that show and resolve conflicts, which are concurrent writes to the same key."""
+"""Commands that show conflicts and automatic merges, resolve conflicts, and store merged values."""
 
+from collections.abc import Mapping, Sequence
+from copy import deepcopy
 from functools import partial
 from typing import Any
 
 import click
 
-from souverix.cli import options, verbs
+from souverix.cli import completion, options, verbs
 from souverix.cli.confirmation import Subtree, confirm, yes_option
 from souverix.cli.output.table import Minor
 from souverix.cli.requests import send
 from souverix.cli.resources import Resource
-from souverix.cli.results import Columns, build_field_columns, present_details, present_write
+from souverix.cli.results import Columns, build_field_columns, present_details, present_write, show_table
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
-from souverix.client.errors import BadInput
+from souverix.client.errors import ApiError, BadInput, ClientError
 from souverix.formatting import format_count
 from souverix.settings.options import option
 from souverix.v1 import aspect_names, conflict_pb2
@@ -21,8 +23,20 @@ from souverix.v1 import aspect_names, conflict_pb2
 
 def _format_winner(field: str, conflict: conflict_pb2.Conflict) -> str:
     if conflict.state == conflict_pb2.CONFLICT_STATE_RESOLVED:
-        return "(superseded)"
-    return next((getattr(value, field) for value in conflict.values if value.winner), "")
+        return "(merged)" if conflict.merged else "(superseded)"
+    if conflict.violation and not conflict.win_reason:
+        return "(invalid)"
+    field_winners = {contested.winning_controller for contested in conflict.fields}
+    winners = (value for value in conflict.values if value.winner or value.controller in field_winners)
+    return ",".join(dict.fromkeys(getattr(value, field) for value in winners))
+
+
+def _format_fields(conflict: conflict_pb2.Conflict) -> str:
+    """Returns the first contested field without its aspect, and the number of further fields."""
+    if not conflict.fields:
+        return ""
+    first_field = conflict.fields[0].field.removeprefix(f"{conflict.aspect}.")
+    return f"{first_field} +{len(conflict.fields) - 1}" if conflict.fields[1:] else first_field
 
 
 COLUMNS: Columns = {
@@ -32,8 +46,16 @@ COLUMNS: Columns = {
     "WINNER": partial(_format_winner, "controller"),
     "REASON": "win_reason",
     "STATE": "state",
+    "FIELDS": _format_fields,
     Minor("RECORDED"): "record_time",
     Minor("WINNING EVENT"): partial(_format_winner, "event"),
+}
+
+FIELD_COLUMNS: Columns = {
+    "CONTESTED FIELD": "field",
+    "IN EFFECT": "winning_controller",
+    "OVERRULED": "overruled_controllers",
+    "REASON": "win_reason",
 }
 
 DIFF_HEADERS = ("FIELD", "FROM", "TO")
@@ -49,9 +71,9 @@ CONFLICTS = Resource(
     filters=(option("--open", "Show only unresolved conflicts.", "states", flag_value="OPEN"), options.as_of_option),
 )
 CONFLICTS.add_get(
-    "A conflict occurs when the same key is written concurrently. All values are retained, and the "
-    "domain's conflict strategy picks one as the winner. Conflicts are listed newest first. A watch "
-    "starts with the open conflicts.",
+    "Concurrent changes to different fields are merged automatically, and are listed as (merged). A "
+    "conflict is open while a change is overruled. Conflicts are listed newest first. A watch starts "
+    "with the open conflicts.",
     example="--open",
 )
 add_wait(CONFLICTS, "state=RESOLVED")
@@ -66,18 +88,26 @@ def describe_conflict(session: Session, name: str) -> None:
     souverixctl describe conflict 51ab…
     """
     reply, conflict = CONFLICTS.fetch(session, name)
-    present_details(session, reply, conflict)
+    details = deepcopy(conflict)
+    details.ClearField("fields")  # They get a table.
+    present_details(session, reply, details)
     output, comparison = session.output, reply.comparison
     if not output.is_table:
         return
     output.line()
+    if conflict.fields:
+        show_table(session, FIELD_COLUMNS, conflict.fields)
+        output.line()
     if comparison.base_retained:
         rows = [(side.controller, *row) for side in comparison.sides for row in _build_diff_rows(side.diff)]
         rows += [("(current value)", *row) for row in _build_diff_rows(comparison.current)]
         output.table(("CHANGED AT", *DIFF_HEADERS), rows, "")
     else:
-        output.line(f"cannot determine the changes: {comparison.merge_blocker}")
+        output.line(f"cannot determine the changes: {comparison.base_blocker or comparison.merge_blocker}")
     output.note("to see a value's event: souverixctl get event-log EVENT")
+    if conflict.merged:
+        output.line("merged automatically: no change was overruled")
+        return
     if conflict.state != conflict_pb2.CONFLICT_STATE_OPEN:
         resolution = comparison.resolution or "a later write superseded it"
         output.line(f"resolved: the winner above was provisional; {resolution}")
@@ -85,15 +115,14 @@ def describe_conflict(session: Session, name: str) -> None:
     command = f"souverixctl set conflict {options.short_name(name)}"
     if comparison.HasField("merged"):
         output.note(f"to keep both: {command} --keep-both")
-    elif comparison.base_retained:
+    elif comparison.base_retained or conflict.fields:
         output.line(f"cannot keep both: {comparison.merge_blocker}")
     if conflict.aspect == aspect_names.AUTHORITY:
         output.note(f"to resolve it: souverixctl federation transfer-authority {conflict.domain} --to CONTROLLER")
     else:
         needs_sequence = len({value.controller for value in conflict.values}) < len(conflict.values)
-        output.note(
-            f"to keep one value: {command} --winner CONTROLLER{' --sequence SEQUENCE' if needs_sequence else ''}"
-        )
+        goal = "to decide the contested fields" if conflict.fields else "to keep one value"
+        output.note(f"{goal}: {command} --winner CONTROLLER{' --sequence SEQUENCE' if needs_sequence else ''}")
 
 
 def _build_diff_rows(diff: conflict_pb2.ConflictDiff) -> list[tuple[str, str, str]]:
@@ -104,9 +133,22 @@ def _build_diff_rows(diff: conflict_pb2.ConflictDiff) -> list[tuple[str, str, st
 
 
 @verbs.set_.command("conflict")
-@CONFLICTS.argument
-@option("--keep-both", "Merge the changes from all sides. Fails if they overlap.")
-@option("--winner CONTROLLER", "Controller that wrote the value to restore.", "controller")
+@click.argument(
+    "names",
+    metavar="[CONFLICT]...",
+    nargs=-1,
+    callback=lambda _context, _argument, texts: [
+        options.full_name(CONFLICTS.names, text, CONFLICTS.list_command) for text in texts
+    ],
+    shell_complete=completion.name_completer(CONFLICTS.names),
+)
+@option("--keep-both", "Write one value with the changes from all sides. Fails if they overlap.")
+@option(
+    "--all",
+    "With --keep-both, store every automatically merged value that is not stored yet. Open conflicts are not changed.",
+    "selects_all",
+)
+@option("--winner CONTROLLER", "Controller whose version of the contested fields to keep.", "controller")
 @option(
     "--sequence N",
     "Sequence number of the value, as shown by `describe conflict`. Required if the controller wrote "
@@ -115,35 +157,94 @@ def _build_diff_rows(diff: conflict_pb2.ConflictDiff) -> list[tuple[str, str, st
 )
 @yes_option
 @options.change_options
-def resolve_conflict(session: Session, keep_both: bool, **option_values: Any) -> None:
-    """Resolve a conflict by merging the changes or choosing one value.
+def resolve_conflicts(
+    session: Session, names: Sequence[str], keep_both: bool, selects_all: bool, **option_values: Any
+) -> None:
+    """Resolve a conflict by merging the changes or choosing one side.
 
-    Exits with code 4 if the value has been written again since the conflict was recorded.
+    Exits with code 4 if the conflict is already resolved, or its changes cannot be merged. If one of several conflicts
+    is rejected, the others are still resolved. Run --keep-both --all before a rollback to 0.1.0.
 
     \b
-    souverixctl set conflict 51ab… --keep-both
     souverixctl set conflict 51ab… --winner edge-zone-a1-control
+    souverixctl set conflict 51ab… 7c02… --keep-both
+    souverixctl set conflict --keep-both --all
     """
     if keep_both == bool(option_values["controller"]) or (keep_both and option_values["sequence"] is not None):
         raise BadInput(
             "exactly one resolution method is required",
             "use either --keep-both, or --winner with an optional --sequence",
         )
-    _, conflict = CONFLICTS.fetch(session, option_values["name"])
-    if _can_change_many_nodes(conflict):
-        confirm(session, Subtree(conflict.domain).count(session), option_values)
-    if keep_both:
-        merge = send(session, conflict_pb2.MergeConflictRequest(), option_values)
-        if session.output.is_table:
-            session.output.table(DIFF_HEADERS, _build_diff_rows(merge.merged), "")
-        present_write(session, merge, f"conflict resolved: changes merged in {conflict.resource}")
+    if selects_all == bool(names) or (selects_all and not keep_both):
+        raise BadInput("exactly one selection is required", "name the conflicts, or use --keep-both --all")
+    if len(names) != 1 and (option_values["etag"] or option_values["sequence"] is not None):
+        raise BadInput("--etag and --sequence apply to a single conflict", "name exactly one conflict")
+    if selects_all:
+        _store_all_merges(session, option_values)
         return
-    reply = send(session, conflict_pb2.RestoreConflictValueRequest(), option_values)
-    outcome = f"conflict resolved: value of {option_values['controller']} restored in {reply.conflict.resource}"
-    present_write(session, reply, outcome)
+    conflicts = [CONFLICTS.fetch(session, name)[1] for name in dict.fromkeys(names)]
+    for domain in sorted({conflict.domain for conflict in conflicts if _can_change_many_nodes(conflict)}):
+        confirm(session, Subtree(domain).count(session), option_values)
+    if len(conflicts) == 1:
+        _resolve(session, conflicts[0], {**option_values, "name": names[0]})
+    else:
+        _resolve_each(session, conflicts, option_values)
+
+
+def _store_all_merges(session: Session, option_values: Mapping[str, Any]) -> None:
+    """Stores the merged values that exist only as concurrent writes. Raises `ClientError` if any of them remains."""
+    merges = session.connection.fetch_all(conflict_pb2.ListConflictsRequest(unstored_merges_only=True))
+    open_request = conflict_pb2.ListConflictsRequest(states=[conflict_pb2.CONFLICT_STATE_OPEN], page_size=1)
+    if open_count := session.connection.call(open_request).total_size:
+        session.output.warn(
+            f"--all skips {format_count(open_count, 'open conflict')}; before a rollback, resolve everything in "
+            "`souverixctl get conflicts --open`"
+        )
+    _resolve_each(session, merges.conflicts, option_values)
+    if merges.unrecorded_merge_count:
+        raise ClientError(
+            f"cannot store {format_count(merges.unrecorded_merge_count, 'merged value')} that the master-of-record has "
+            "not recorded yet",
+            "sync with the master-of-record, and run the command again",
+        )
+    if not merges.conflicts:
+        session.output.note("every merged value is already stored")
+
+
+def _resolve_each(
+    session: Session, conflicts: Sequence[conflict_pb2.Conflict], option_values: Mapping[str, Any]
+) -> None:
+    """Resolves each conflict with a write of its own. Raises the first rejection after it has tried them all."""
+    rejections = []
+    for conflict in conflicts:
+        conflict_id = options.short_name(conflict.name)
+        request_id = f"{option_values['request_id']}-{conflict_id}"
+        try:
+            _resolve(session, conflict, {**option_values, "name": conflict.name, "request_id": request_id})
+        except ApiError as error:
+            if error.outcome_unknown or error.is_retryable_elsewhere:
+                raise
+            session.output.warn(f"conflict {conflict_id} of {conflict.resource} is unchanged: {error.message}")
+            rejections.append(error)
+    if rejections:
+        raise rejections[0]
+
+
+def _resolve(session: Session, conflict: conflict_pb2.Conflict, option_values: Mapping[str, Any]) -> None:
+    if controller := option_values["controller"]:
+        reply = send(session, conflict_pb2.RestoreConflictValueRequest(), option_values)
+        present_write(session, reply, f"conflict resolved: value of {controller} restored in {reply.conflict.resource}")
+        return
+    merge = send(session, conflict_pb2.MergeConflictRequest(), option_values)
+    if session.output.is_table:
+        session.output.table(DIFF_HEADERS, _build_diff_rows(merge.merged), "")
+    outcome = "merged value stored" if conflict.merged else "conflict resolved: changes merged"
+    present_write(session, merge, f"{outcome} in {conflict.resource}")
 
 
 def _can_change_many_nodes(conflict: conflict_pb2.Conflict) -> bool:
-    """Returns whether the conflict is in a policy, rollout or domain spec, all of which apply to a whole subtree."""
+    """Returns whether a resolution can change a policy, rollout or domain spec, which apply to a whole subtree."""
+    if conflict.merged:  # The merged value is already in effect.
+        return False
     path = conflict.resource.removeprefix(f"domains/{conflict.domain}/")
     return path.startswith(("policies/", "rollouts/")) or conflict.aspect == aspect_names.DOMAIN_SPEC

@@ -102,9 +102,11 @@ def _show_report(session: Session, report: outage_pb2.ExplainOutageResponse) -> 
         print_heading(f"Decisions at {side}", decisions)
         for decision in decisions:
             _show_decision(session, decision)
-    print_heading("Conflicts", consequences.conflicts)
-    if consequences.conflicts:
-        show_table(session, conflicts.COLUMNS, consequences.conflicts)
+    for heading, is_merged in (("Conflicts", False), ("Automatic merges", True)):
+        records = [conflict for conflict in consequences.conflicts if conflict.merged == is_merged]
+        print_heading(heading, records)
+        if records:
+            show_table(session, conflicts.COLUMNS, records)
     print_heading("Unconfirmed writes", consequences.unconfirmed_resources)
     for name in consequences.unconfirmed_resources:
         print_line(f"  {name}")

@@ -60,7 +60,7 @@ def test_conflict_has_an_item_from_recording_until_resolution() -> None:
     assert check_conflict(zone.state, key) == CheckResult()
     record_conflicts(zone)
     (found,) = check_conflict(zone.state, key).conditions
-    assert (found.kind, found.severity, found.domain) == (CONFLICT_OPEN, Severity.MEDIUM, ZONE)
+    assert (found.kind, found.severity, found.domain) == (CONFLICT_OPEN, Severity.HIGH, ZONE)
     assert "edge-a1-control and global-control concurrently changed the policy of policies/p1" in found.message
     conflict_id = found.subject.partition("/")[2]
     assert found.next_step == f"souverixctl describe conflict {conflict_id}"

@@ -3,7 +3,7 @@
 import pickle
 from pathlib import Path
 
-from controller.features.conflicts.api import build_conflict_message
+from controller.features.conflicts.messages import build_conflict_message
 from federation.events import aspects
 from federation.state.table import SubjectTable
 from souverix.internal.v1 import event_pb2, records_pb2
