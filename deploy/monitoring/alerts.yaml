@@ -174,6 +174,18 @@ groups:
           summary: "{{ $value | humanizePercentage }} of the nodes in {{ $labels.souverix_domain }} are not connected"
           description: "For details, run: souverixctl get overview {{ $labels.souverix_domain }}"
 
+      - alert: SouverixConflictOpen
+        expr: |
+          max by (souverix_controller) (
+            souverix_attention_items{souverix_attention_kind="conflict-open", souverix_attention_severity="high"}
+            * on (job, instance) group_left (souverix_controller) souverix:replica:info
+          ) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A conflict that affects a node or a protection is open at {{ $labels.souverix_controller }}"
+          description: "A concurrent change is not in effect. For details, run: souverixctl get conflicts --open"
+
       - alert: SouverixReceiverUnreachable
         expr: max by (souverix_receiver) (souverix_receiver_delay_seconds) > 600
         for: 5m

@@ -185,3 +185,19 @@ tests:
         exp_samples:
           - {labels: '{alertname="SouverixPeerDiverged"}', value: 1}
           - {labels: '{alertname="SouverixEventsLost"}', value: 1}
+  # A conflict in a label raises no alert. Later, a conflict in a node's configuration stays open for half an hour.
+  - interval: 1m
+    input_series:
+      - series: 'target_info{job="souverix-controller", instance="c1/r1", souverix_controller="c1"}'
+        values: 1x70
+      - series: 'souverix_attention_items{job="souverix-controller", instance="c1/r1", souverix_attention_kind="conflict-open", souverix_attention_severity="low"}'
+        values: 1x70
+      - series: 'souverix_attention_items{job="souverix-controller", instance="c1/r1", souverix_attention_kind="conflict-open", souverix_attention_severity="high"}'
+        values: 0x30 1x30 0x10
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 29m, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing", souverix_controller="c1"})
+        eval_time: 55m
+        exp_samples:
+          - {labels: '{alertname="SouverixConflictOpen"}', value: 1}
+      - {expr: ALERTS, eval_time: 68m, exp_samples: []}
