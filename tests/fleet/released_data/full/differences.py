@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator
+from copy import deepcopy
 from datetime import datetime
 from fnmatch import fnmatchcase
 from typing import Any, NamedTuple
@@ -20,7 +21,8 @@ VOLATILE = {
     "ListReplicas:etcd_endpoints.address": "etcd listens on a free port",
 }
 
-#: Derived answers that later releases change on purpose, in the same form. Never list a stored value here.
+#: Derived answers that later releases change on purpose, in the same form. Never list a stored value here. See also
+#: `_align`.
 CHANGED_ON_PURPOSE = {
     "own ListControllers:controllers.build.version": "a controller reports the running build",
     "own ListControllers:controllers.build.feature_level": "a controller reports the running build",
@@ -29,6 +31,8 @@ CHANGED_ON_PURPOSE = {
     "ListReplicas:replicas.build.version": "a replica reports the running build",
     "ListReplicas:replicas.build.feature_level": "a replica reports the running build",
 }
+
+_HIGH_CONFLICT = ("ATTENTION_KIND_CONFLICT_OPEN", "ATTENTION_SEVERITY_HIGH")
 
 #: Fields that identify a resource in a list, in order of preference.
 _IDENTIFIERS = ("name", "id", "stream")
@@ -67,10 +71,30 @@ def find_differences(recorded: Answers, current: Answers, own_domain: str, resum
     differences = (
         Difference(call, path.removeprefix("."), before, after)
         for call in recorded | current
-        for path, before, after in _compare("", recorded.get(call), current.get(call))
+        for path, before, after in _compare("", *_align(call, recorded.get(call), current.get(call)))
         if not _is_same(path, before, after, resume_time_s)
     )
     return [difference for difference in differences if not difference.is_expected(own_domain)]
+
+
+def _align(call: str, recorded: Any, current: Any) -> tuple[Any, Any]:
+    """Removes the purposeful changes to single attention items, for which a pattern would excuse all items.
+
+    - A controller that cannot merge by field has a new `version-skew` item.
+    - A conflict that affects a node or a protection is now `HIGH`, which also moves its item up.
+    """
+    if not (call.startswith("ListAttentionItems") and recorded and current):
+        return recorded, current
+    recorded, current = deepcopy((recorded, current))
+    items = [item for item in current.get("items", ()) if "keeps concurrent edits from merging" not in item["cause"]]
+    current["total_size"] -= len(current.get("items", ())) - len(items)
+    raised = {item["name"] for item in items if (item["kind"], item["severity"]) == _HIGH_CONFLICT}
+    for answer, listed in ((recorded, recorded.get("items", ())), (current, items)):
+        answer["items"] = sorted(listed, key=lambda item: item["name"] if item["name"] in raised else "")
+        for item in listed:
+            if item["name"] in raised:
+                del item["severity"], item["score_parts"]["severity"]
+    return recorded, current
 
 
 def _is_same(path: str, recorded: Any, current: Any, resume_time_s: float) -> bool:
