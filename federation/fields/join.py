@@ -214,7 +214,8 @@ class Join:
         changes = {
             change.dot: change
             for write, candidates in offers
-            if not candidates and (change := self._role_changes.get(write.dot)) and change.dot not in known_dots
+            if all(candidate.value is None for candidate in candidates)
+            if (change := self._role_changes.get(write.dot)) and change.dot not in known_dots
         }
         is_added = any(survivor.value is not None for survivor in survivors)
         return [Candidate(change, None, self._key.aspect.message()) for change in changes.values() if is_added]

@@ -105,6 +105,8 @@ class MemoryController:
         self.commits: list[event_pb2.Commit] = []
         self.root_signer = root_signer
         self.last_applied: AppliedCommit | None = None
+        #: Whether its writes carry stamps, as they do if no recipient lags.
+        self.may_stamp = False
 
     @property
     def name(self) -> str:
@@ -113,7 +115,9 @@ class MemoryController:
 
     def submit[T](self, decide: Callable[[Proposal], T]) -> T:
         """Commits what `decide` drafts. If `decide` raises, nothing is committed."""
-        proposal = Proposal(self.state, self.identity, self.clock, self.signer, self.now_ms)
+        proposal = Proposal(
+            self.state, self.identity, self.clock, self.signer, self.now_ms, may_stamp=lambda _: self.may_stamp
+        )
         value = decide(proposal)
         if not proposal.is_empty:
             nonce = self._rollback_count.to_bytes(EPOCH_NONCE_BYTES, "big")
