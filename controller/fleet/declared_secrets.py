@@ -30,7 +30,7 @@ def find_replaced_secrets(history: PolicyHistory, secrets: set[tuple[str, str]])
     seen_secrets: set[tuple[str, str]] = set()
     replaced_ms: dict[str, int] = {}
     for revision in reversed(history.revisions):
-        if revision.is_approved and not revision.is_loser:
+        if revision.is_approved and not (revision.is_loser or revision.is_sidelined):
             declared_secrets = set(iter_spec_secrets(revision.spec))
             for field in dict(seen_secrets - declared_secrets).keys() & dict(declared_secrets).keys():
                 replaced_ms[field] = revision.time_ms

@@ -2,8 +2,9 @@
 
 from functools import partial
 
-from controller.fleet.revisions.edits import draft_revision, draft_spec
+from controller.fleet.revisions.edits import draft_spec
 from controller.fleet.revisions.history import read_policy_history
+from controller.fleet.revisions.merges import draft_edit
 from federation.writes.proposal import Proposal
 from souverix.v1.policy_pb2 import PolicySpec
 
@@ -23,6 +24,6 @@ def write_policy(
     """
     write = partial(proposal.write, principal=principal, unconfirmed=unconfirmed)
     history, now_ms = read_policy_history(proposal, owner, policy), proposal.wall_ms
-    revision = draft_revision(proposal, write, history, spec, author=principal, now_ms=now_ms)
+    revision = draft_edit(proposal, write, history, spec, author=principal, now_ms=now_ms)
     draft_spec(proposal, write, history, spec, now_ms)
     return revision

@@ -8,6 +8,7 @@ from controller.fleet.declared_secrets import find_replaced_secrets, iter_spec_s
 from controller.fleet.domain_rules import find_approval_domain
 from controller.fleet.revisions.edits import describe_unstaged_hold, find_retained_holds, is_same_revision
 from controller.fleet.revisions.history import PolicyHistory, Revision
+from controller.fleet.revisions.merges import why_unmerged
 from controller.fleet.rollouts.controls import undo_target
 from controller.fleet.rollouts.gates import describe_changed_release, why_release_changed, why_unapproved
 from controller.fleet.state_view import StateView
@@ -24,7 +25,7 @@ def add_revisions(policy: policy_pb2.Policy, state_view: StateView, history: Pol
     if (current := history.current) and current.is_aborted:
         policy.degraded_reason = f"revision {current.id} was aborted {_stop_reason(current)}"
     elif current:
-        policy.paused = current.is_paused or bool(why_release_changed(state_view, current))
+        policy.paused = current.decisions.is_paused or bool(why_release_changed(state_view, current))
 
 
 def build_revision_message(
@@ -44,6 +45,7 @@ def build_revision_message(
         reason=reason,
         approver=decisions.approval.approver if decisions.approval else "",
         release_digests=record.release_digests,
+        parents=revision.parents,
         is_undo_target=revision is undo_target(history),
     )
 
@@ -54,7 +56,7 @@ def iter_revision_blockers(
     """Yields the blockers that need user action after an edit, or after a deletion if `spec` is None."""
     previous_spec, latest_revision = history.last_spec, history.latest
     if spec and history.spec and is_same_revision(spec, previous_spec):
-        if latest_revision and latest_revision.is_paused:
+        if latest_revision and latest_revision.decisions.is_paused:
             status = "aborted" if latest_revision.is_aborted else "paused"
             yield f"the edit does not create a new revision, and revision {latest_revision.id} remains {status}"
         if spec.strategy != previous_spec.strategy and latest_revision and latest_revision.is_under_review:
@@ -109,17 +111,27 @@ def _get_revision_state(
     """Returns a revision's API state and the reason for that state."""
     if revision.is_aborted:
         return policy_pb2.REVISION_STATE_ABORTED, _stop_reason(revision)
+    if history.awaits_merge and revision in history.heads:
+        return policy_pb2.REVISION_STATE_PAUSED, why_unmerged(state_view, history)
     if revision is history.latest and not revision.is_approved:
         return policy_pb2.REVISION_STATE_AWAITING_APPROVAL, why_unapproved(history)
     if revision is history.stable:
-        reason = f"paused {_stop_reason(revision)}" if revision.is_paused else ""
+        reason = f"paused {_stop_reason(revision)}" if revision.decisions.is_paused else ""
         if revision.is_under_review and not reason:
             reason = describe_changed_release(state_view, revision)
         return policy_pb2.REVISION_STATE_STABLE, reason
     if revision is not history.current:
-        return policy_pb2.REVISION_STATE_SUPERSEDED, "lost to a concurrent edit" if revision.is_loser else ""
+        return policy_pb2.REVISION_STATE_SUPERSEDED, _explain_superseded(history, revision)
+    if revision.is_held_for_merge and not revision.decisions.is_paused:
+        return policy_pb2.REVISION_STATE_PAUSED, "nodes wait for the merge with a concurrent edit"
     reason = _stop_reason(revision) if revision.is_paused else why_release_changed(state_view, revision)
     return policy_pb2.REVISION_STATE_PAUSED if reason else policy_pb2.REVISION_STATE_PROGRESSING, reason
+
+
+def _explain_superseded(history: PolicyHistory, revision: Revision) -> str:
+    if child := next((other for other in history.revisions if revision.id in other.parents), None):
+        return f"merged into {child.id}"
+    return "lost to a concurrent edit" if revision.is_loser else ""
 
 
 def _stop_reason(revision: Revision) -> str:

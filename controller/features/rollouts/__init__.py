@@ -7,6 +7,7 @@ from controller.features.rollouts.control import RolloutControl
 from controller.features.rollouts.gauges import RolloutGauges
 from controller.features.rollouts.graph_source import classify_nodes
 from controller.features.rollouts.jobs import JobMethods
+from controller.features.rollouts.merge_reconciler import MergeRevisionReconciler
 from controller.features.rollouts.pending import explain_wait, pending_rollouts
 from controller.features.rollouts.prefetch import ReleasePrefetcher
 from controller.features.rollouts.reconciler import RolloutReconciler
@@ -23,6 +24,7 @@ def install(host: Host) -> None:
     host.serve(job_pb2, JobMethods(replica))
     host.provide(RolloutSource(partial(classify_nodes, replica)))
     host.run_on_leader(RolloutReconciler(replica, host.links))
+    host.run_on_leader(MergeRevisionReconciler(replica))
     host.run_on_leader(ReleasePrefetcher(replica, host.node_links.link_manager, host.payloads))
     if replica.telemetry.is_on:
         gauges = RolloutGauges(replica)

@@ -186,7 +186,7 @@ def _is_paused(state_view: StateView, domain_rollout: DomainRollout, revision_id
         return True
     if rollout and (history := rollout.history):
         revisions = (history.find(revision_id),) if revision_id else (history.target, history.current, history.latest)
-        if any(revision and revision.is_paused and not revision.is_aborted for revision in revisions):
+        if any(revision and revision.decisions.is_paused and not revision.is_aborted for revision in revisions):
             return True
     message = build_rollout_message(state_view, domain_rollout.name)
     return message is not None and message.state == ROLLOUT_STATE_PAUSED

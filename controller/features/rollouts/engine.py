@@ -282,9 +282,7 @@ class Engine:
             local_nodes = local_nodes._replace(demand=0)
 
         # Propagate a child's pause or abort in the same commit as the failure counts that caused it.
-        propagates_child_stop = (
-            rollout.id is not None and decisions.draft_adoption(state, rollout.id, domain_rollout.domain) is not None
-        )
+        propagates_child_stop = bool(_draft_adoptions(state, rollout))
         site_stop = self._find_new_site_failure(rollout, tree_view, now_ms)
         update = next_record(
             previous_record,
@@ -413,17 +411,14 @@ class Engine:
                 and record.epoch != read_rollout_record(proposal, domain_rollout, domain_rollout.domain).epoch
             ):
                 write_decisions(draft_resume_with_site(proposal, rollout))
-            write_decisions(child_stop_draft := decisions.draft_adoption(proposal, rollout.id, domain_rollout.domain))
-            if child_stop_draft is None:
+            for draft in (adoptions := _draft_adoptions(proposal, rollout)):
+                write_decisions(draft)
+            if not adoptions:
                 if update.should_promote and domain_rollout.is_owner:
                     write_decisions(decisions.draft_promotion(proposal, rollout.id, now_ms))
                 elif update.should_promote or update.is_for_sites_only:
                     write_decisions(draft_clearance(proposal, rollout.id, domain_rollout.domain, now_ms))
-            if (
-                (stop or child_stop_draft)
-                and rollout.is_lead
-                and (stopped_rollout := read_rollout(proposal, domain_rollout))
-            ):
+            if (stop or adoptions) and rollout.is_lead and (stopped_rollout := read_rollout(proposal, domain_rollout)):
                 previous_state = record.state
                 set_state(record, stopped_rollout)
                 if record.state != previous_state:
@@ -526,6 +521,12 @@ class Engine:
 def affects_assignments(key: Key) -> bool:
     """Returns whether a key belongs to a policy, job, release or domain setting that affects node assignments."""
     return key.aspect in _DOMAIN_ASPECTS or _is_release_key(key) or owner_rollout_for_key(key) is not None
+
+
+def _draft_adoptions(state_view: StateView, rollout: Rollout) -> list[decisions.DecisionLogDraft]:
+    """Drafts the writes that copy the subdomains' new pauses and aborts of a rollout into its domain."""
+    domain = rollout.domain_rollout.domain
+    return list(filter(None, (decisions.draft_adoption(state_view, source, domain) for source in rollout.stop_sources)))
 
 
 def _is_release_key(key: Key) -> bool:

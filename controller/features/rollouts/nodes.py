@@ -19,7 +19,7 @@ from controller.features.rollouts.waves import Mask, Rows, Waves, is_permitted, 
 from controller.fleet.assignment import states as step_states
 from controller.fleet.assignment.record import Assignment, Step, find_step, find_step_in_progress, is_job_step_retried
 from controller.fleet.assignment.redundancy_groups import find_group_rule, find_touched_components
-from controller.fleet.assignment.rules import choose_revision, id_or_empty
+from controller.fleet.assignment.rules import choose_revision, choose_rollback, id_or_empty
 from controller.fleet.assignment.soaks import (
     can_be_overtaken,
     is_soaking,
@@ -550,6 +550,8 @@ def _classify_for_policy(
         history, policy_status.pinned, is_pin_aborted=is_aborted, is_wave_open=is_open, needs_repair=is_broken
     )
     is_rollback = is_aborted and revision == id_or_empty(history.stable)
+    if assigned_revision and is_rollback:
+        revision = choose_rollback(history, assigned_revision, step.previous_revision)
     # Only a failed step that is due for a retry leaves a node behind the revision that it has pinned.
     may_retry = policy_status.pinned == target and not (history.target and history.target.is_paused)
     other_steps = list_other_steps(assignment, history.name)

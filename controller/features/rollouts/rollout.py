@@ -7,6 +7,7 @@ from controller.fleet.desired.change_rules import ConstraintLevel, describe_unsu
 from controller.fleet.revisions.decisions import DecisionLog, RolloutId
 from controller.fleet.revisions.history import PolicyHistory, get_policy_for_key, read_policy_history
 from controller.fleet.revisions.holds import is_manual
+from controller.fleet.revisions.merges import why_unmerged
 from controller.fleet.rollouts import gates, jobs
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.exceptions import Restrictions, get_restrictions, parse_exception_subject
@@ -41,6 +42,8 @@ class Rollout:
     stopped_by: str = ""
     #: Why the latest change is waiting for approval, or an empty string.
     approval_blocker: str = ""
+    #: Why nodes wait for the merge of concurrent edits, or an empty string.
+    merge_blocker: str = ""
     skips_waves: bool = False
     #: See `DomainRolloutRecord.epoch`.
     epoch: str = ""
@@ -69,6 +72,15 @@ class Rollout:
         return 0 if self.site else 1
 
     @property
+    def stop_sources(self) -> list[RolloutId]:
+        """The rollouts whose pauses and aborts apply: that of `revision`, and those of a merge revision's parents."""
+        if self.id is None:
+            return []
+        revision = self.history.find(self.revision) if self.history else None
+        parents = revision.parents if revision and revision.is_merge else ()
+        return [self.id, *(self.id._replace(revision=parent) for parent in parents)]
+
+    @property
     def local_stops(self) -> list[RolloutStop]:
         """The local stops of the domain and its ancestors that apply to `revision`. Aborts come first."""
         source = self.job or (self.history and self.history.find(self.revision))
@@ -85,7 +97,7 @@ def read_rollout(state_view: StateView, domain_rollout: DomainRollout) -> Rollou
         job = jobs.read_job(state_view, domain_rollout.name, domain_rollout.domain)
         return _build_job_rollout(domain_rollout, job) if job else None
     history = read_policy_history(state_view, domain_rollout.owner, domain_rollout.id, domain_rollout.domain)
-    return _build_policy_rollout(domain_rollout, history) if history.latest else None
+    return _build_policy_rollout(state_view, domain_rollout, history) if history.latest else None
 
 
 def owner_rollout_for_key(key: Key) -> DomainRollout | None:
@@ -128,10 +140,13 @@ def get_step_restrictions(
     return restrictions
 
 
-def _build_policy_rollout(domain_rollout: DomainRollout, history: PolicyHistory) -> Rollout:
+def _build_policy_rollout(state_view: StateView, domain_rollout: DomainRollout, history: PolicyHistory) -> Rollout:
     current, target = history.offered, history.target
     # A site's state describes the revision that it runs. Approvals are up to the owner.
     approval_blocker = "" if history.site else gates.why_unapproved(history)
+    merge_blocker = why_unmerged(state_view, history)
+    if not merge_blocker and target and target.is_held_for_merge:
+        merge_blocker = "the revision that merges concurrent edits awaits approval"
     if current is None:
         return Rollout(
             domain_rollout,
@@ -139,6 +154,7 @@ def _build_policy_rollout(domain_rollout: DomainRollout, history: PolicyHistory)
             is_staged=history.is_staged,
             is_stable=True,
             approval_blocker=approval_blocker,
+            merge_blocker=merge_blocker,
             site=history.site,
             history=history,
         )
@@ -155,6 +171,7 @@ def _build_policy_rollout(domain_rollout: DomainRollout, history: PolicyHistory)
         stop_reason=_stop_reason(current.decisions),
         stopped_by=_name_stopping_users(current.decisions),
         approval_blocker=approval_blocker,
+        merge_blocker=merge_blocker,
         # A bundle arrives long after the emergency, and the site may never have run the revision's content.
         skips_waves=current.skips_waves and not history.site,
         epoch=f"{current.id}/{(target or current).decisions.resumes}",

@@ -69,6 +69,12 @@ RULES: Final = (
         lambda now: now.rollout.approval_blocker,
     ),
     RolloutStateRule(
+        ROLLOUT_STATE_WAITING,
+        "concurrent edits have no merge revision yet",
+        lambda now: now.rollout.merge_blocker,
+        lambda now: now.rollout.merge_blocker,
+    ),
+    RolloutStateRule(
         ROLLOUT_STATE_ABORTED,
         "a user or `onFailure` aborted a job, or a revision that was not yet stable",
         lambda now: now.rollout.is_aborted,

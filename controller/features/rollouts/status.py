@@ -81,14 +81,15 @@ def _build_owner_status(state_view: StateView, rollout: Rollout) -> rollout_pb2.
     is_stopped = status.state in (rollout_pb2.ROLLOUT_STATE_PAUSED, rollout_pb2.ROLLOUT_STATE_ABORTED)
     if (users := rollout.stopped_by) and is_stopped:
         status.reason = f"{status.reason} ({users})" if status.reason else users
-    status.awaits_approval, status.complete = bool(approval_blocker), not (approval_blocker or rollout.is_staged)
+    is_waiting = bool(approval_blocker or rollout.merge_blocker)
+    status.awaits_approval, status.complete = bool(approval_blocker), not (is_waiting or rollout.is_staged)
     if status.HasField("strategy"):
         status.budget, status.used = disruption_budget(rollout.strategy), owner_record.used
     if rollout.is_staged and rollout.matches_record(owner_record):
         status.waves.extend(owner_record.waves)
         status.released_waves = owner_record.released_waves
         status.complete = is_complete(owner_record) and not (
-            approval_blocker or rollout.is_aborted or owner_record.pending_sites
+            is_waiting or rollout.is_aborted or owner_record.pending_sites
         )
     if rollout.matches_record(owner_record) and owner_record.state == status.state:
         status.state_time.CopyFrom(owner_record.state_time)
@@ -146,7 +147,7 @@ def _build_share_status(state_view: StateView, rollout: Rollout, record: DomainR
         share.budget = disruption_budget(rollout.strategy)
     if not rollout.is_staged:
         share.state, share.reason = derive_state(RolloutConditions(rollout, is_complete=True))
-        share.complete = not share.awaits_approval
+        share.complete = not (share.awaits_approval or rollout.merge_blocker)
         return share
     lead_record = read_rollout_record(state_view, domain_rollout, rollout.lead_domain)
     share.state, lead_reason = _get_current_state(state_view, rollout, lead_record)
@@ -160,7 +161,11 @@ def _build_share_status(state_view: StateView, rollout: Rollout, record: DomainR
         return share
     share.waves.extend(record.waves)
     share.used = record.used
-    share.reason = rollout.approval_blocker or describe_exceeded_failure_limit(rollout.strategy, record.waves)
+    share.reason = (
+        rollout.approval_blocker
+        or rollout.merge_blocker
+        or describe_exceeded_failure_limit(rollout.strategy, record.waves)
+    )
     # The reason for a stop upstream can name the nodes of other domains.
     if rollout.is_lead and share.state not in AWAITING_USER:
         share.reason = lead_reason
@@ -200,4 +205,5 @@ def _summarize_revision(revision: Revision) -> str:
     if revision.is_deletion:
         return "deletion"
     components = sorted(revision.spec.components.items())
-    return ", ".join(f"{name} {spec.target_version or spec.updater or 'configuration'}" for name, spec in components)
+    summary = ", ".join(f"{name} {spec.target_version or spec.updater or 'configuration'}" for name, spec in components)
+    return f"{summary} ({revision.record.cause})".lstrip() if revision.is_merge else summary

@@ -56,7 +56,7 @@ from controller.fleet.assignment.record import (
 )
 from controller.fleet.assignment.report import LatestReport, compute_spec_digest, read_latest_report, was_interrupted
 from controller.fleet.assignment.restore_holds import UnexplainedComponent, find_unexplained_components
-from controller.fleet.assignment.rules import id_or_empty
+from controller.fleet.assignment.rules import choose_rollback, id_or_empty
 from controller.fleet.assignment.states import BROKEN_PHASES, UNAVAILABLE, UNSUCCESSFUL_PHASES, StepPhase
 from controller.fleet.desired.effective import (
     EffectiveState,
@@ -72,6 +72,7 @@ from controller.fleet.desired.sources import find_winning_contributions
 from controller.fleet.documents import get_value
 from controller.fleet.domain_rules import path_to
 from controller.fleet.drift_waivers import CONFIGURATION_FIELD, UPDATER_FIELD, VERSION_FIELD
+from controller.fleet.revisions.branches import find_missing_parent
 from controller.fleet.revisions.decisions import RolloutId
 from controller.fleet.revisions.history import Revision, histories_on_path, parse_generation, read_revision
 from controller.fleet.skew.removed_features import explain_named_policy
@@ -145,11 +146,13 @@ class Assignments:
         """Returns whether this controller is still waiting for a policy revision to be replicated.
 
         A lost revision never arrives. The wait therefore also ends if a revocation has voided the revision, or if the
-        policy has a revision that cannot precede it, given its number and its logical time `time_ms`.
+        policy has a revision that cannot precede it, given its number and its logical time `time_ms`. The wait for a
+        merge revision that lacks a parent is the wait for that parent.
         """
         if self.revision(policy, revision_id) is not None:
             return False
         rollout = RolloutId(owner_domain(policy), policy.rpartition("/")[2], revision_id)
+        rollout = find_missing_parent(self.state_view, rollout) or rollout
         if _is_voided(committed_state(self.state_view), rollout, time_ms):
             return False
         history = self.histories.get(policy)
@@ -157,7 +160,7 @@ class Assignments:
             return owner_domain(policy) in path_to(self.state_view, self.domain)
         if time_ms is not None and history.latest.record.logical_time_ms > time_ms:
             return False
-        return history.latest.generation < parse_generation(revision_id)
+        return history.latest.generation < parse_generation(rollout.revision)
 
     def merge(self, node: NodeDeclaration, pins: Mapping[str, str]) -> EffectiveState:
         """Merges a node's override with the revisions in `pins`, and with the current revision of other policies.
@@ -815,9 +818,11 @@ class AssignedNode:
             status.changes = bool(status.components or self._explain_held_update(policy, target))
             status.blocker = self.explain_blocked_update(policy, target)
         if pinned_revision is not None and pinned_revision.is_aborted:
-            rollback = self.find_components_to_update(policy, id_or_empty(history.stable))
+            previous_id = (find_step(self.record, policy) or Step()).previous_revision
+            rollback_id = choose_rollback(history, pinned_revision, previous_id)
+            rollback = self.find_components_to_update(policy, rollback_id)
             status.rollback_components.extend(component.name for component in rollback)
-            status.is_rollback_held = bool(self._explain_held_update(policy, id_or_empty(history.stable)))
+            status.is_rollback_held = bool(self._explain_held_update(policy, rollback_id))
         if history.target is not None and self.is_selected_by(policy, target):
             target_result, declared_components = assigned_merge, history.target.spec.components
             if pinned_id != target:

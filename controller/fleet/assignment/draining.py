@@ -23,7 +23,7 @@ from controller.fleet.assignment.redundancy_groups import (
     find_group_wait,
     find_touched_components,
 )
-from controller.fleet.assignment.rules import id_or_empty
+from controller.fleet.assignment.rules import choose_rollback, id_or_empty
 from controller.fleet.assignment.states import StepPhase
 from controller.fleet.desired.change_rules import ChangeVerdict, check_change_allowed, check_levels
 from controller.fleet.rollouts.exceptions import get_excepted_groups, get_restrictions
@@ -96,7 +96,7 @@ def _check_rollout(node: AssignedNode, step: Step, now_ms: int) -> ChangeVerdict
     if step.revision == id_or_empty(target) or is_staged_undo:
         if target is not None and target.is_paused and not _is_rollback(node, step):
             return ChangeVerdict(("the rollout is paused",), None)
-    elif history is None or step.revision != id_or_empty(history.stable):
+    elif history is None or not (step.revision == id_or_empty(history.stable) or _is_rollback(node, step)):
         return _REPLACED
     return check_constraints(node, step, now_ms)
 
@@ -136,10 +136,14 @@ def _restore_overtaken_pins(node: AssignedNode, step: Step) -> None:
 
 
 def _is_rollback(node: AssignedNode, step: Step) -> bool:
-    """Returns whether a policy step returns its node from an aborted revision to the stable one, despite any pause."""
+    """Returns whether a policy step returns its node from an aborted revision, despite any pause."""
     replaced = node.assignments.revision(step.source, get_replaced_revision(step))
-    stable = node.assignments.histories[step.source].stable
-    return replaced is not None and replaced.is_aborted and step.revision == id_or_empty(stable)
+    history = node.assignments.histories[step.source]
+    return (
+        replaced is not None
+        and replaced.is_aborted
+        and step.revision == choose_rollback(history, replaced, step.revision)
+    )
 
 
 def _check_job(node: AssignedNode, step: Step, now_ms: int) -> ChangeVerdict:

@@ -18,7 +18,7 @@ from controller.fleet.assignment.record import (
     is_withdrawable,
     read_assignment,
 )
-from controller.fleet.assignment.rules import id_or_empty
+from controller.fleet.assignment.rules import choose_rollback
 from controller.fleet.assignment.soaks import (
     can_be_overtaken,
     find_soaks,
@@ -91,7 +91,11 @@ def start_step(
         interrupts_soak = True
     pinned_id = node.pinned_revision(policy)
     pinned_revision = node.assignments.revision(policy, pinned_id)
-    is_rollback = pinned_revision is not None and pinned_revision.is_aborted and revision == id_or_empty(history.stable)
+    is_rollback = (
+        pinned_revision is not None
+        and pinned_revision.is_aborted
+        and revision == choose_rollback(history, pinned_revision, last_step.previous_revision)
+    )
     is_unfinished = last_step.revision == pinned_id and not last_step.has_succeeded
     _record_health(node, policy, components, last_step)
     step = Step(

@@ -1,9 +1,11 @@
 """Records policy edits as revisions, and prunes the revision history."""
 
 import hashlib
+from collections.abc import Sequence
 from typing import Final
 
 from controller.fleet.domain_rules import find_approval_domain, path_to
+from controller.fleet.revisions.branches import Branch, is_merge, write_branches
 from controller.fleet.revisions.decisions import RolloutId, Writer
 from controller.fleet.revisions.history import (
     PolicyHistory,
@@ -68,43 +70,73 @@ def draft_revision(
         skip_waves: Whether all waves of the new revision are open from the start.
         is_undo: Whether `spec` has the content of an earlier revision that a user has asked to restore.
     """
-    latest, revision_ids = history.latest, _get_retained_ids(history)
-    snapshot = _get_revision_content(history, spec)
+    latest, revision_id = history.latest, ""
     is_unchanged = (
-        latest is not None and latest.is_deletion == (spec is None) and is_same_revision(latest.spec, snapshot)
+        latest is not None
+        and not history.awaits_merge
+        and latest.is_deletion == (spec is None)
+        and is_same_revision(latest.spec, _get_revision_content(history, spec))
     )
     if cause or not is_unchanged:
-        record = RevisionRecord(
-            spec=snapshot,
-            deleted=spec is None,
-            author=author,
-            create_time=timestamp(now_ms),
-            cause=cause,
-            release_digests=release_digests(state_view, history.owner, snapshot),
-            skip_waves=skip_waves,
-            is_retry=is_unchanged,
-            is_undo=is_undo and not is_unchanged,
-            is_from_upstream=_is_upstream_of(state_view, history.owner),
-            needs_approval=snapshot.strategy.needs_approval or _inherits_approval_requirement(latest),
-            approval_domain=find_approval_domain(state_view, history.owner),
-        )
-        rollout = RolloutId(history.owner, history.policy, _generate_revision_id(state_view, history, record))
-        known_ms = max((known.record.logical_time_ms for known in history.revisions), default=0)
-        record.logical_time_ms = min(max(now_ms, known_ms + 1), _MAX_UINT64)
-        record.inherited_revisions.extend(_get_inherited_revisions(state_view, history.owner, snapshot))
-        write(history.owner, rollout.subject, POLICY_REVISION, record)
-        revision_ids.insert(0, rollout.revision)
+        record = build_record(state_view, history, spec, author=author, now_ms=now_ms)
+        record.cause = cause or (f"edit and {describe_merge(history)}" if len(history.heads) > 1 else "")
+        record.skip_waves, record.is_retry, record.is_undo = skip_waves, is_unchanged, is_undo and not is_unchanged
+        revision_id = _generate_revision_id(state_view, history, record)
+        write_record(state_view, write, history, RolloutId(history.owner, history.policy, revision_id), record)
     authors = [] if _is_reviewed(history) else list(history.index.authors)
     if (cause or spec != history.spec) and author not in authors:
         authors.append(author)
+    write_index(write, history, spec, revision_id, authors)
+    return revision_id or history.revisions[0].id
+
+
+def build_record(
+    state_view: StateView, history: PolicyHistory, spec: PolicySpec | None, *, author: str, now_ms: int
+) -> RevisionRecord:
+    """Builds the revision for a spec, or for a deletion if `spec` is None."""
+    snapshot = _get_revision_content(history, spec)
+    return RevisionRecord(
+        spec=snapshot,
+        deleted=spec is None,
+        author=author,
+        create_time=timestamp(now_ms),
+        release_digests=release_digests(state_view, history.owner, snapshot),
+        is_from_upstream=_is_upstream_of(state_view, history.owner),
+        needs_approval=snapshot.strategy.needs_approval or any(map(_inherits_approval_requirement, history.heads)),
+        approval_domain=find_approval_domain(state_view, history.owner),
+    )
+
+
+def write_record(
+    state_view: StateView, write: Writer, history: PolicyHistory, rollout: RolloutId, record: RevisionRecord
+) -> None:
+    """Completes and writes a new revision, along with the branches that it merges. `write_index` must follow."""
+    known_ms = max((known.record.logical_time_ms for known in history.revisions), default=0)
+    record.logical_time_ms = min(max(record.create_time.ToMilliseconds(), known_ms + 1), _MAX_UINT64)
+    record.inherited_revisions.extend(_get_inherited_revisions(state_view, history.owner, record.spec))
+    if len(history.heads) > 1 or is_merge(record):
+        write_branches(write, rollout, (_get_branch(history, head) for head in history.heads))
+    write(history.owner, rollout.subject, POLICY_REVISION, record)
+
+
+def write_index(
+    write: Writer, history: PolicyHistory, spec: PolicySpec | None, new_id: str, authors: Sequence[str]
+) -> None:
+    """Writes a policy's pruned index. `new_id` is the ID of a new revision, or an empty string if there is none."""
+    older_ids = [revision_id for revision_id in _get_retained_ids(history) if revision_id != new_id]
     index = RevisionIndex(
         spec_digest=spec_digest(spec),
-        revisions=revision_ids,
-        losers=[loser for loser in history.index.losers if loser in revision_ids],
+        revisions=[new_id, *older_ids] if new_id else older_ids,
+        losers=[loser for loser in history.index.losers if loser in older_ids],
         authors=authors[-MAX_AUTHORS:],
     )
     write(history.owner, history.subject, POLICY_HISTORY, index)
-    return revision_ids[0]
+
+
+def describe_merge(history: PolicyHistory) -> str:
+    """Names the merge of a policy's heads, such as "merge of 2-3fa9c1d2 and 2-b07e55aa"."""
+    *others, last = sorted(head.id for head in history.heads)
+    return f"merge of {', '.join(others)} and {last}" if others else f"change of the merged value after {last}"
 
 
 def extract_snapshot(spec: PolicySpec) -> PolicySpec:
@@ -164,6 +196,17 @@ def _get_revision_content(history: PolicyHistory, spec: PolicySpec | None) -> Po
     return snapshot
 
 
+def _get_branch(history: PolicyHistory, head: Revision) -> Branch:
+    """Returns a head and those of its ancestors that another head does not build on."""
+    head_ids = {other.id for other in history.heads}
+    ancestors = (
+        revision.id
+        for revision in history.revisions
+        if revision is not head and head.id not in revision.concurrent_ids and revision.concurrent_ids & head_ids
+    )
+    return head.id, *ancestors
+
+
 def _get_inherited_revisions(state_view: StateView, owner: str, spec: PolicySpec) -> list[str]:
     """Returns the stable revision IDs of the ancestor policies that set a version for a component that `spec` also
     versions.
@@ -181,14 +224,13 @@ def _versioned_components(spec: PolicySpec) -> set[str]:
     return {name for name, component in spec.components.items() if component.target_version}
 
 
-def _inherits_approval_requirement(previous_revision: Revision | None) -> bool:
+def _inherits_approval_requirement(previous_revision: Revision) -> bool:
     """Returns whether the revision after `previous_revision` needs approval.
 
     A revision that turns off `needs_approval` must itself be approved.
     """
-    return previous_revision is not None and (
-        previous_revision.spec.strategy.needs_approval
-        or (previous_revision.record.needs_approval and not previous_revision.is_approved)
+    return previous_revision.spec.strategy.needs_approval or (
+        previous_revision.record.needs_approval and not previous_revision.is_approved
     )
 
 
@@ -202,8 +244,7 @@ def _is_upstream_of(state_view: StateView, domain: str) -> bool:
 
 def _is_reviewed(history: PolicyHistory) -> bool:
     """Returns whether all edits so far are approved, or have taken effect without needing approval."""
-    latest = history.latest
-    is_settled = latest is None or latest.is_stable or latest.decisions.approval is not None
+    is_settled = all(head.is_stable or head.decisions.approval is not None for head in history.heads)
     return is_settled and not history.awaits_approval
 
 
@@ -220,11 +261,17 @@ def _get_retained_ids(history: PolicyHistory) -> list[str]:
     """Returns the revision IDs to retain.
 
     These are the stable revision, all newer revisions, up to `EARLIER_REVISIONS` older revisions, and the current
-    and baseline revisions.
+    and baseline revisions. The nodes of another controller can run another branch, so the count of older revisions
+    starts after the branches that are concurrent with the stable revision.
     """
     ids = list(history.index.revisions)
-    recent_count = ids.index(history.stable.id) + 1 + EARLIER_REVISIONS if history.stable else len(ids)
-    in_use = {revision.id for revision in (history.current, history.stable, history.baseline) if revision}
+    recent_count = len(ids)
+    if stable := history.stable:
+        last_position = max(ids.index(revision_id) for revision_id in (stable.id, *stable.concurrent_ids))
+        recent_count = last_position + 1 + EARLIER_REVISIONS
+    in_use = {
+        revision.id for revision in (history.current, history.stable, history.baseline, *history.heads) if revision
+    }
     in_use.update(hold.revision for hold in (history.latest.holds if history.latest else ()))
     return [
         revision_id

@@ -11,6 +11,8 @@ A revision is *staged* if the policy had a rollout strategy when it was created.
 For example, if revision 1 is unstaged, 2 has finished rolling out, 3 was aborted and 4 awaits approval, then 1 is the
 baseline, 2 is both stable and the target, 3 is current, and 4 is the latest.
 
+Concurrent edits that merge by field are followed by a *merge revision*. See `branches.py` and `merges.py`.
+
 Whether a revision needs approval is recorded at the edit, and is the same in every domain. Pauses and aborts can differ
 between domains, so a history is always read for one domain.
 
@@ -24,12 +26,23 @@ import hashlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
+from itertools import takewhile
 from typing import Final
 from weakref import WeakKeyDictionary
 
 from controller.fleet.domain_rules import path_to
+from controller.fleet.revisions.branches import (
+    Branch,
+    find_concurrency,
+    find_missing_parent,
+    find_sidelined,
+    is_merge,
+    join_indexes,
+    read_branches,
+)
 from controller.fleet.revisions.decisions import DecisionLog, RolloutId, read_decisions, read_local_decisions
 from controller.fleet.revisions.holds import Hold, find_change, is_manual, read_fields
+from controller.fleet.revisions.inheritance import inherit_decisions
 from controller.fleet.revisions.sites import find_site, read_clearance_ms
 from controller.fleet.state_view import StateView, committed_state, exists, get_authority_table, get_resource_name
 from federation.events.aspects import (
@@ -43,6 +56,7 @@ from federation.events.aspects import (
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
 from federation.events.merge import Siblings
+from federation.fields.join import is_concurrent, merge_fields
 from federation.rules.authority import AuthorityTable
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
@@ -85,6 +99,14 @@ class Revision:
     is_cleared_for_site: bool = False
     #: Whether this is the target of `site`, and a withheld revision deletes the policy or restores earlier content.
     is_being_undone: bool = False
+    #: The branches that the revision merges. Empty if it follows a single revision.
+    branches: tuple[Branch, ...] = ()
+    #: The IDs of the retained revisions that merge with this one by field.
+    concurrent_ids: frozenset[str] = frozenset()
+    #: Whether nodes must not get the revision, because a concurrent revision reached them first.
+    is_sidelined: bool = False
+    #: Whether this is the target, and nodes keep their revisions until a merge revision exists and is approved.
+    is_held_for_merge: bool = False
 
     @property
     def generation(self) -> int:
@@ -120,6 +142,16 @@ class Revision:
     def is_undo(self) -> bool:
         """Whether the revision restores the content of an earlier revision."""
         return self.record.is_undo
+
+    @property
+    def is_merge(self) -> bool:
+        """Whether this is a merge revision. An edit that comes before the merge revision has branches too."""
+        return bool(self.branches) and is_merge(self.record)
+
+    @property
+    def parents(self) -> list[str]:
+        """The IDs of the concurrent revisions that this revision merges."""
+        return [branch[0] for branch in self.branches]
 
     @property
     def skips_waves(self) -> bool:
@@ -190,8 +222,8 @@ class Revision:
 
     @property
     def is_paused(self) -> bool:
-        """Whether a pause or an abort keeps further nodes from starting the revision."""
-        return self.decisions.is_paused
+        """Whether a pause, an abort or a pending merge keeps further nodes from starting the revision."""
+        return self.decisions.is_paused or self.is_held_for_merge
 
 
 @dataclass(frozen=True, eq=False)
@@ -230,6 +262,22 @@ class PolicyHistory:
     def latest(self) -> Revision | None:
         """The newest revision."""
         return next(iter(self.revisions), None)
+
+    @cached_property
+    def heads(self) -> list[Revision]:
+        """The revisions that no other revision builds on. Only concurrent edits that merge by field leave several."""
+        heads, newer_ids = [], set[str]()
+        for revision in self.revisions:
+            if not (revision.is_deletion and revision.is_loser):
+                if newer_ids <= revision.concurrent_ids:
+                    heads.append(revision)
+                newer_ids.add(revision.id)
+        return heads or list(self.revisions[:1])
+
+    @property
+    def awaits_merge(self) -> bool:
+        """Whether concurrent edits have merged by field, and no revision has all of their changes yet."""
+        return self.exists and len(self.heads) > 1
 
     @cached_property
     def current(self) -> Revision | None:
@@ -300,8 +348,8 @@ class PolicyHistory:
 
     @cached_property
     def awaits_approval(self) -> bool:
-        """Whether the latest revision or its strategy is waiting for approval."""
-        latest = self.latest
+        """Whether the latest revision or its strategy is waiting for approval. Before a merge, nothing is."""
+        latest = None if self.awaits_merge else self.latest
         return latest is not None and (not latest.is_approved or self.strategy != self.last_spec.strategy)
 
     @property
@@ -344,10 +392,18 @@ class PolicyHistory:
         )
 
     def is_ahead_of_target(self, revision: Revision) -> bool:
-        """Returns whether a node keeps `revision`, which it received before its domain became part of a site."""
-        if self.withheld is None or revision.is_aborted:
+        """Returns whether a node keeps `revision` instead of returning to the target.
+
+        That is so if the node received it before its domain became part of a site, or before a merge that was aborted.
+        """
+        is_merge_aborted = self.offered is not None and self.offered.is_aborted and bool(self.offered.branches)
+        if revision.is_aborted or not (self.withheld or is_merge_aborted):
             return False
-        return self.target is None or self.is_older(self.target, revision)
+        return self.is_ahead(revision, self.target)
+
+    def is_ahead(self, revision: Revision, other: Revision | None) -> bool:
+        """Returns whether `revision` can have changes that `other` lacks."""
+        return other is None or other.id in revision.concurrent_ids or self.is_older(other, revision)
 
     def get_effective_spec(self, revision: Revision) -> PolicySpec:
         """Returns the content of `revision`, combined with the latest values of the policy fields that bypass
@@ -367,7 +423,7 @@ class PolicyHistory:
         """
         for revision in self.revisions:
             is_discarded = revision.is_loser and revision.record.is_from_upstream and not revision.is_staged
-            if revision.is_approved and not is_discarded:
+            if revision.is_approved and not (is_discarded or revision.is_sidelined):
                 yield revision
 
 
@@ -400,9 +456,9 @@ def histories_on_path(state_view: StateView, domain: str) -> list[PolicyHistory]
 
 
 def read_revision(state_view: StateView, history: PolicyHistory, revision_id: str) -> Revision | None:
-    """Returns a policy revision, even if it was pruned, or None if it has not been replicated to this controller."""
+    """Returns a policy revision, even if it was pruned, or None if it or one of its parents is void or unreplicated."""
     return history.find(revision_id) or next(
-        _read_revisions(state_view, history.owner, history.policy, history.domain, [revision_id]), None
+        _read_complete_revisions(state_view, history.owner, history.policy, history.domain, [revision_id]), None
     )
 
 
@@ -422,7 +478,7 @@ def get_history_keys(state: FederationState, domain: str) -> list[Key]:
     keys: list[Key] = []
     for kind, aspects in (
         ("policies", (EXISTENCE, POLICY, POLICY_HISTORY)),
-        ("revisions", (POLICY_REVISION, ROLLOUT_DECISION_LOG, SITE_CLEARANCE)),
+        ("revisions", (POLICY_REVISION, POLICY_HISTORY, ROLLOUT_DECISION_LOG, SITE_CLEARANCE)),
         ("stops", (ROLLOUT_DECISION_LOG, SITE_CLEARANCE)),
     ):
         keys += (Key(domain, subject, aspect) for subject in state.iter_subjects(domain, kind) for aspect in aspects)
@@ -456,19 +512,61 @@ def _build_history(state_view: StateView, owner: str, policy: str, domain: str) 
     spec = POLICY.read(state_view, owner, subject)
     is_live = spec is not None and exists(state_view, owner, subject)
     writes = state_view.siblings(Key(owner, subject, POLICY_HISTORY))
-    index = _merge_indexes(writes, spec if is_live else None)
-    revisions = _add_holds(list(_read_revisions(state_view, owner, policy, domain, index.revisions, index.losers)))
+    key = Key(owner, subject, POLICY)
+    if (
+        len(writes) > 1
+        and len(specs := state_view.siblings(key)) > 1
+        and merge_fields(key, specs, committed_state(state_view).rank)
+    ):
+        index, sides = join_indexes(state_view, owner, policy, writes, exists=is_live)
+    else:
+        index, sides = _merge_indexes(writes, spec if is_live else None), []
+    stored = list(_read_revisions(state_view, owner, policy, domain, index.revisions, index.losers))
+    revisions = inherit_decisions(_add_holds(_add_concurrency(state_view, domain, stored, sides)))
     if local_stops := read_local_decisions(state_view, RolloutId(owner, policy, ""), domain).stops:
         revisions = _add_local_stops(
-            revisions, local_stops, partial(_read_revisions, state_view, owner, policy, domain)
+            revisions, local_stops, partial(_read_complete_revisions, state_view, owner, policy, domain)
         )
     if spec is not None and not is_live and revisions and revisions[0].is_staged:
         # The last spec may come from an edit that lost a conflict with the deletion.
         spec.strategy.CopyFrom(revisions[0].spec.strategy)
     site = find_site(get_authority_table(state_view), owner, domain)
-    return _pause_undone_target(
-        PolicyHistory(owner, policy, domain, spec or PolicySpec(), is_live, index, revisions, site)
+    history = PolicyHistory(owner, policy, domain, spec or PolicySpec(), is_live, index, revisions, site)
+    return _hold_target_for_merge(_pause_undone_target(history))
+
+
+def _add_concurrency(
+    state_view: StateView, domain: str, stored: list[Revision], sides: Sequence[set[str]]
+) -> list[Revision]:
+    """Marks concurrent and sidelined revisions, and drops the merge revisions that lack a parent.
+
+    `sides` are those of the concurrent indexes. The branches of a dropped revision still count, and are merged again.
+    """
+    forks = [fork for fork in (sides, *(revision.branches for revision in stored)) if fork]
+    if not forks:
+        return stored
+    revisions = [revision for revision in stored if _is_complete(state_view, revision)]
+    if not (concurrency := find_concurrency(forks, {revision.id for revision in revisions})):
+        return revisions
+    sidelined = find_sidelined(state_view, stored[0].owner, stored[0].policy, domain, concurrency)
+    return [
+        replace(
+            revision, concurrent_ids=concurrency.get(revision.id, frozenset()), is_sidelined=revision.id in sidelined
+        )
+        for revision in revisions
+    ]
+
+
+def _hold_target_for_merge(history: PolicyHistory) -> PolicyHistory:
+    """Stops the rollout of one side's revision while the revision that merges it is missing or awaits approval."""
+    newer = takewhile(lambda revision: revision is not history.current, history.revisions)
+    if not (history.awaits_merge or any(revision.branches for revision in newer)):
+        return history
+    revisions = (
+        replace(revision, is_held_for_merge=True) if revision is history.target and revision.is_staged else revision
+        for revision in history.revisions
     )
+    return replace(history, revisions=tuple(revisions))
 
 
 def _pause_undone_target(history: PolicyHistory) -> PolicyHistory:
@@ -497,6 +595,17 @@ def _pause_undone_target(history: PolicyHistory) -> PolicyHistory:
     return replace(history, revisions=tuple(revisions))
 
 
+def _read_complete_revisions(
+    state_view: StateView, owner: str, policy: str, domain: str, ids: Iterable[str]
+) -> Iterator[Revision]:
+    return filter(partial(_is_complete, state_view), _read_revisions(state_view, owner, policy, domain, ids))
+
+
+def _is_complete(state_view: StateView, revision: Revision) -> bool:
+    """Returns whether a revision may be used. A merge revision must not deliver the changes of a void parent."""
+    return not (revision.is_merge and find_missing_parent(state_view, revision.rollout))
+
+
 def _read_revisions(
     state_view: StateView, owner: str, policy: str, domain: str, ids: Iterable[str], losers: Iterable[str] = ()
 ) -> Iterator[Revision]:
@@ -515,32 +624,45 @@ def _read_revisions(
                 site=site,
                 site_passed_ms=read_clearance_ms(state_view, rollout, site) if site else None,
                 is_cleared_for_site=bool(is_cleared and not is_aborted_upstream),
+                branches=read_branches(state_view, rollout, record),
             )
 
 
 def _add_holds(revisions: list[Revision]) -> tuple[Revision, ...]:
     """Returns the revisions, newest first, with their holds and the pauses that they inherit from earlier revisions."""
     stable_positions = [
-        position for position, revision in enumerate(revisions) if revision.is_stable and not revision.is_loser
+        position
+        for position, revision in enumerate(revisions)
+        if revision.is_stable and not (revision.is_loser or revision.is_sidelined)
     ]
     holds: list[Hold] = []
-    # The stops of revisions before the stable one are obsolete.
-    for position in range(min(stable_positions, default=len(revisions) - 1), -1, -1):
-        revision = revisions[position]
+    stable_position = min(stable_positions, default=len(revisions) - 1)
+    for position, revision in reversed(list(enumerate(revisions))):
+        # The stops of the revisions that the stable one builds on are obsolete.
+        if position > stable_position and revision.id not in revisions[stable_position].concurrent_ids:
+            continue
         manual_stops = [stop for stop in revision.decisions.stops if is_manual(stop) and not stop.is_local]
         if not (holds or manual_stops):
             continue
         fields = read_fields(revision.spec)
-        holds = [hold for hold in holds if hold.stop.id not in revision.decisions.resumed_stops]
+        # A revision can neither retain nor replace the stopped change of another branch.
+        bypassing = [hold for hold in holds if hold.revision in revision.concurrent_ids]
+        holds = [
+            hold for hold in holds if hold not in bypassing and hold.stop.id not in revision.decisions.resumed_stops
+        ]
         is_lifted = revision.is_retry or revision.is_deletion
         inherited = [hold for hold in holds if not is_lifted and hold.retained_fields(fields)]
         own = []
         if manual_stops:
-            earlier = (read_fields(revisions[i].spec) for i in stable_positions if i > position)
+            earlier = (
+                read_fields(revisions[i].spec)
+                for i in stable_positions
+                if i > position and revisions[i].id not in revision.concurrent_ids
+            )
             change = find_change(next((base for base in earlier if base != fields), {}), fields)
             own = [Hold(stop, revision.id, change) for stop in manual_stops]
         # The edit that won a conflict is not based on the edit that lost, so the loser cannot have replaced anything.
-        holds = [*(holds if revision.is_loser else inherited), *own]
+        holds = [*bypassing, *(holds if revision.is_loser else inherited), *own]
         if revision.is_staged:
             stops = (*revision.decisions.stops, *(hold.as_pause() for hold in inherited))
             revisions[position] = replace(
@@ -611,7 +733,7 @@ def _find_previous(revisions: Sequence[Revision], start: int, stop: RolloutStop)
     """Returns the position of a stop's previous revision, at or after `start`, or `len(revisions)` if there is none."""
     for position, revision in enumerate(revisions[start:], start):
         # A revision without a strategy reaches every node, and is not tracked in rollout records.
-        was_applied = revision.id in stop.applied_revisions or not revision.is_staged
+        was_applied = revision.id in stop.applied_revisions or not (revision.is_staged or revision.is_sidelined)
         # An abort must not spread to a revision that passed its waves, and was only paused for the remaining nodes.
         is_kept = stop.abort and revision.has_passed_waves
         is_stopped = revision.id == stop.revision or (revision.is_stopped_midway and not is_kept)
@@ -633,7 +755,7 @@ def _iter_held(revisions: Sequence[Revision], start: int, end: int, stop: Rollou
         can_be_held = revision.is_staged and not revision.is_deletion
         if can_be_held and hold.retained_fields(read_fields(revision.spec)):
             yield position
-        elif not revision.is_loser:
+        elif not (revision.is_loser or stop.revision in revision.concurrent_ids):
             return
 
 
@@ -711,7 +833,7 @@ class _ReadRecorder:
     def winner[B](self, key: Key[B]) -> Write[B] | None:
         """See `StateView.winner`."""
         winner = self._state_view.winner(key)
-        if len(self.siblings(key)) > 1:
+        if is_concurrent(self.siblings(key)):
             self.inputs.winners[key] = winner
         return winner
 

@@ -7,6 +7,7 @@ from controller.fleet.revisions import decisions
 from controller.fleet.revisions.decisions import DecisionLogDraft, RolloutId, Writer
 from controller.fleet.revisions.edits import draft_revision, draft_spec, extract_snapshot
 from controller.fleet.revisions.history import PolicyHistory, Revision, with_snapshot
+from controller.fleet.revisions.merges import why_unmerged
 from controller.fleet.rollouts.domain_rollouts import DomainRollout, list_finished_revisions
 from controller.fleet.rollouts.gates import describe_changed_release
 from controller.fleet.state_view import StateView
@@ -46,14 +47,23 @@ def draft_policy_action(
 def undo_target(history: PolicyHistory) -> Revision | None:
     """Returns the revision that an undo restores by default: the newest usable revision that differs from the
     latest.
+
+    There is no default after concurrent edits, because each side's revision lacks the other side's changes.
     """
-    return _first(
+    target = _first(
         revision
         for revision in history.revisions
         if revision.is_approved
         and not (revision.is_aborted or revision.is_loser)
         and _has_different_content(revision, history.revisions[0])
     )
+    return None if target is None or _follows_concurrent_edits(history, target) else target
+
+
+def _follows_concurrent_edits(history: PolicyHistory, earlier: Revision) -> bool:
+    """Returns whether a merge lies between an earlier revision and the policy's content."""
+    newer = history.revisions[: history.revisions.index(earlier)]
+    return history.awaits_merge or any(revision.branches for revision in newer)
 
 
 def draft_user_stop(
@@ -156,9 +166,9 @@ class _PolicyAction:
     def stop(self, default: Revision | None) -> str:
         """Pauses or aborts the requested revision, or `default` if the request specifies none.
 
-        If `default` is already stable and a newer revision awaits approval, the newer revision is stopped instead.
+        If `default` is stable or held for a merge, and a newer revision awaits approval, that one is stopped instead.
         """
-        if default is None or (default.is_stable and not self.latest.is_approved):
+        if default is None or ((default.is_stable or default.is_held_for_merge) and not self.latest.is_approved):
             default = self.latest
         revision = self._requested_revision() or default
         self._require_staged(revision)
@@ -168,7 +178,7 @@ class _PolicyAction:
     def resume(self) -> str:
         """Resumes the requested revision, or by default the paused revision that nodes are waiting for."""
         paused_revision = _first(
-            candidate for candidate in (self.history.target, self.latest) if candidate and candidate.is_paused
+            candidate for candidate in (self.history.target, self.latest) if candidate and candidate.decisions.is_paused
         )
         revision = self._requested_revision() or paused_revision or self.history.current or self.latest
         self._require_staged(revision)
@@ -179,6 +189,8 @@ class _PolicyAction:
             )
         is_stable = revision.stable_ms is not None
         inherited = [hold.as_pause() for hold in revision.holds if hold.revision != revision.id]
+        if revision.is_merge:
+            inherited += (stop for stop in revision.decisions.stops if not stop.is_local)
         draft = decisions.draft_resume(self.state_view, revision.rollout, is_stable=is_stable, inherited=inherited)
         return self._write_decisions(revision, draft)
 
@@ -208,9 +220,16 @@ class _PolicyAction:
     def undo(self) -> str:
         """Creates a new revision with the content of an earlier revision. The policy keeps its current strategy."""
         target_revision = self._requested_revision() or undo_target(self.history)
+        if target_revision is None and (
+            self.history.awaits_merge or any(revision.branches for revision in self.history.revisions)
+        ):
+            raise self._wrong_state_error(
+                "concurrent edits have no single earlier revision; choose one from "
+                f"{self._format_command('history')}, and pass --to-revision"
+            )
         if target_revision is None:
             raise self._wrong_state_error("there is no earlier revision to roll back to; edit or delete the policy")
-        if not _has_different_content(target_revision, self.latest):
+        if not (self.history.awaits_merge or _has_different_content(target_revision, self.latest)):
             problem = f"the policy already has the content of revision {target_revision.id}"
             if self.request.skip_waves:
                 problem += f"; to skip its waves, run {self._format_command('promote')}"
@@ -259,6 +278,8 @@ class _PolicyAction:
         return revision
 
     def _require_latest(self) -> None:
+        if reason := why_unmerged(self.state_view, self.history):
+            raise self._wrong_state_error(reason)
         if self._requested_revision() not in (None, self.latest):
             raise self._wrong_state_error(f"revision {self.request.revision} was superseded by {self.latest.id}")
 

@@ -36,6 +36,10 @@ def find_site_revision(history: PolicyHistory) -> SiteRevision:
     latest, target = history.latest, history.target
     is_paused = target is not None and target.is_paused and history.is_staged
     revision = None if is_paused else target
+    if history.awaits_merge:
+        return SiteRevision(
+            revision, next(head for head in history.heads if head is not revision), "it awaits a merge revision"
+        )
     if latest is None or latest is revision:
         return SiteRevision(revision)
     if not latest.is_approved:

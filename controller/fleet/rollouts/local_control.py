@@ -96,7 +96,7 @@ def draft_end_of_holds(state_view: StateView, domain_rollout: DomainRollout) -> 
                 state_view, domain_rollout.owner, domain_rollout.id, domain_rollout.domain
             ).revisions
             if revision.generation > parse_generation(stop.revision)
-            and not (revision.is_loser or stop in revision.decisions.stops)
+            and not (revision.is_loser or stop.revision in revision.concurrent_ids or stop in revision.decisions.stops)
         ]:
             generations_by_stop[stop.id] = min(generations)
     if not generations_by_stop:

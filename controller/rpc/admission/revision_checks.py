@@ -1,7 +1,8 @@
 """The admission step that records policy revisions."""
 
-from controller.fleet.revisions.edits import describe_unstaged_hold, draft_revision
+from controller.fleet.revisions.edits import describe_unstaged_hold
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
+from controller.fleet.revisions.merges import draft_edit
 from controller.fleet.state_view import get_resource_name
 from controller.rpc.admission.change import RecordChange
 from federation.errors import ManualChangeProtected
@@ -28,7 +29,7 @@ def record_revision(change: RecordChange[policy_pb2.PolicySpec]) -> None:
     """
     history_key = Key(*change.key[:2], POLICY_HISTORY)
     if change.before.siblings(history_key) == change.after.siblings(history_key):
-        draft_revision(
+        draft_edit(
             change.before,
             change.context.write,
             history_before(change),

@@ -211,7 +211,8 @@ def _no_local_effect_reason(action: str, share: rollout_pb2.Rollout) -> str:
 def format_rollout_state(rollout: rollout_pb2.Rollout) -> str:
     """Returns the display label for a rollout's state."""
     state = enum_label(rollout, "state")
-    labels = {"": "starting", "waiting": "awaiting approval", "tail": "waiting for remaining nodes"}
+    waiting = "awaiting approval" if rollout.awaits_approval else "waiting"
+    labels = {"": "starting", "waiting": waiting, "tail": "waiting for remaining nodes"}
     return labels.get(state, state)
 
 

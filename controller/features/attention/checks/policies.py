@@ -128,6 +128,8 @@ def _check_degraded(history: PolicyHistory) -> Iterator[Condition]:
     current, stable = history.current, history.stable
     if current is not None and current.is_aborted and not current.decisions.local_stops:
         outcome = f"nodes roll back to {stable.id}" if stable else "there is no rollback target"
+        if current.branches:
+            outcome = "nodes keep the revisions that they ran before the merge"
         message = f"revision {current.id} was aborted, and {outcome}; fix the policy, undo the edit, or retry"
         since_ms = min(stop.time.ToMilliseconds() for stop in current.decisions.stops if stop.abort)
         yield _build_policy_condition(POLICY_DEGRADED, history, Severity.MEDIUM, since_ms, message, "rollout status")

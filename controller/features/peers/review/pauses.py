@@ -86,6 +86,12 @@ class ImportPauses:
         old, new = (find_site_revision(history).revision for history in (before, after))
         if new is not None and new.is_staged and new.id != id_or_empty(old):
             self._add(new.rollout, policy)
+        # The merge revision is written after the import, and inherits the pause of an imported parent.
+        for head in after.heads if after.awaits_merge else ():
+            if before.find(head.id) is None and head.is_staged:
+                self._add(head.rollout, policy)
+            elif before.find(head.id) is None:
+                self._unpaused_names.add(policy.name)
 
     def _add_job(self, resource: Resource) -> None:
         job = read_job(self._after, resource.name, self._domain)

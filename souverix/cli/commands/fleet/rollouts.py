@@ -441,7 +441,7 @@ def promote(session: Session, name: str, **option_values: Any) -> None:
 @option(
     "--to-revision REVISION",
     "The revision to restore. Default: the most recent earlier revision that has different content "
-    "and was not aborted.",
+    "and was not aborted. Required to undo a merge of concurrent edits.",
     "revision",
 )
 @option("--skip-waves", "Start all waves immediately. The disruption budget and approvals still apply.")
@@ -481,6 +481,11 @@ def _find_revision(name: str, revisions: Sequence[policy_pb2.PolicyRevision], id
         if revision.id == id or (not id and revision.is_undo_target):
             return revision
     policy = options.short_name(name)
+    if not id and any(revision.parents for revision in revisions):
+        raise BadInput(
+            f"policy {policy} was edited concurrently, so there is no single revision to roll back to",
+            f"pass --to-revision; list its revisions: souverixctl rollout history {policy}",
+        )
     full_ids = " or ".join(candidate.id for candidate in revisions if candidate.id.startswith(f"{id}-"))
     raise BadInput(
         f"policy {policy} has no revision {id or 'to roll back to'}",
