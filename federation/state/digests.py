@@ -26,7 +26,7 @@ from zlib import crc32
 from federation.events.aspects import AUTHORITY, DECLARED, GENESIS, TIMESTAMP_CAP
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key, Lane, StreamId
-from federation.events.merge import Siblings
+from federation.events.merge import Precedence, Siblings, pick_winner
 from federation.rules.authority import AuthorityTable
 from federation.rules.restrictions import StreamLimit
 from federation.rules.streams import StreamState
@@ -62,8 +62,11 @@ class DigestSource(Protocol):
     stream_directory: StreamDirectory
     authority: AuthorityTable
 
-    def winner(self, key: Key) -> Write | None:
-        """Returns the winning write of a key."""
+    def siblings(self, key: Key) -> Siblings:
+        """Returns the concurrent values of a key."""
+
+    def rank(self, key: Key, write: Write) -> Precedence:
+        """Returns the precedence of a write among the concurrent values of its key."""
 
     def limit(self, stream: StreamId) -> StreamLimit | None:
         """Returns the position of the stream's last valid event."""
@@ -169,8 +172,9 @@ class StateDigests:
 
     def _rank(self, state: DigestSource, sums: SectionSums, ranking_position: int) -> None:
         for key in sums.unranked if sums.ranked_at == ranking_position else sums.winners:
-            winner = state.winner(key)
-            winner_checksum = checksum(winner) if winner is not None else 0
+            # Not the merged value, which a peer that runs 0.1.0 does not compute.
+            siblings = state.siblings(key)
+            winner_checksum = checksum(pick_winner(key, siblings, state.rank)) if siblings else 0
             sums.winner_sums[key.aspect] += winner_checksum - sums.winners[key]
             sums.winners[key] = winner_checksum
         sums.unranked.clear()

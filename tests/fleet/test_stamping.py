@@ -9,6 +9,7 @@ from controller.fleet.skew import stamping
 from controller.replica.directory import ReplicaDirectory
 from federation.events.aspects import DOMAIN_SPEC, POLICY
 from federation.events.identifiers import Key
+from federation.state.digests import Section, checksum
 from souverix.v1 import replica_pb2
 from tests.fleet.fleet import JOIN_TIME_S, RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.levels import restart_at_level
@@ -132,6 +133,10 @@ def test_a_rollback_before_merged_values_are_stored_is_reported(fleet: Fleet) ->
         zone.ctl("set policy zone/sip --config app:port=2 --yes")
         root.ctl("set policy zone/sip --config app:ttl=60 --yes")
     assert not root.attention("UNSTORED_MERGE")
+    # The state digest must match that of 0.1.0, which has only the writes.
+    state, key = replica_of(root).state, Key("zone", "policies/sip", POLICY)
+    state.digests.take_snapshot(state, section := Section("zone", POLICY.lane))
+    assert state.digests.sections[section].winners[key] in map(checksum, state.siblings(key))
 
     restart_at_level(fleet, 1, zone)
     [item] = root.attention("UNSTORED_MERGE")

@@ -53,7 +53,8 @@ class UnstoredMergeTracker(Tracker):
         if applied.authority_changed:
             domains.update(self._subjects)
         elif self._subjects:
-            domains.update(domain for domain, subject, _ in applied.keys if subject in self._subjects.get(domain, ()))
+            keys = applied.select_keys(EXISTENCE, *STAMPED_ASPECTS)
+            domains.update(domain for domain, subject, _ in keys if subject in self._subjects.get(domain, ()))
         return sorted(domains)
 
     def all_sources(self, context: CheckContext) -> list[str]:
