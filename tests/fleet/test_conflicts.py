@@ -1,8 +1,6 @@
-"""Conflicts show what each side changed, can be merged, and are never closed silently."""
+"""Conflicts between whole values show what each side changed, can be merged, and are never closed silently."""
 
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -12,8 +10,17 @@ from controller.replica.replica import Replica
 from federation.events.chain import PRUNED_EVENT
 from souverix.cli.exit_codes import ExitCode
 from souverix.trust.secret_values import PREFIX
-from souverix.v1 import conflict_pb2, node_pb2
+from souverix.v1 import node_pb2
 from tests.fleet.console import console_page
+from tests.fleet.divergence import (
+    comparison_of,
+    config_of,
+    conflict_id,
+    diverge,
+    merge_error,
+    partitioned,
+    stop_stamping,
+)
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.replication import audit_entries, open_conflicts
 from tests.fleet.sites import Daemon, Sites
@@ -27,44 +34,12 @@ def zone(fleet: Fleet) -> Controller:
     return zone
 
 
-@contextmanager
-def partitioned(fleet: Fleet, *controllers: Controller) -> Iterator[None]:
-    fleet.advance(seconds=2)
-    for controller in controllers:
-        fleet.partition(controller)
-    fleet.advance(seconds=1)
-    yield
-    for controller in controllers:
-        fleet.heal(controller)
-    fleet.advance(seconds=15)
+@pytest.fixture
+def unstamped(monkeypatch: pytest.MonkeyPatch) -> None:
+    stop_stamping(monkeypatch)
 
 
-def conflict_id(at: Controller) -> str:
-    """Returns the ID of the newest open conflict."""
-    return open_conflicts(at)[0].name.removeprefix("conflicts/")
-
-
-def diverge(fleet: Fleet, zone: Controller, command: str, at_root: str, at_zone: str) -> str:
-    """Runs a command with different arguments on both sides of a partition. The zone wins. Returns the conflict ID."""
-    with partitioned(fleet, zone):
-        fleet.root.ctl(f"{command} {at_root}")
-        fleet.advance(seconds=1)
-        zone.ctl(f"{command} {at_zone}")
-    return conflict_id(zone)
-
-
-def comparison_of(at: Controller, conflict: str) -> Any:
-    return at.api.GetConflict(conflict_pb2.GetConflictRequest(name=f"conflicts/{conflict}")).comparison
-
-
-def config_of(at: Controller, policy: str) -> Any:
-    return at.ctl("get policy -o json", policy).json["policy"]["spec"]["components"]["app"]["configuration"]
-
-
-def merge_error(at: Controller, conflict: str) -> str:
-    return at.ctl("set conflict --keep-both", conflict, code=ExitCode.CONFLICT).err
-
-
+@pytest.mark.usefixtures("unstamped")
 def test_keep_both_merges_all_writes_of_each_side_after_a_restart(fleet: Fleet, zone: Controller) -> None:
     root = fleet.root
     with partitioned(fleet, zone):
@@ -95,6 +70,7 @@ def test_keep_both_merges_all_writes_of_each_side_after_a_restart(fleet: Fleet, 
     assert len(audit_entries(zone, "MergeConflict")) == 1
 
 
+@pytest.mark.usefixtures("unstamped")
 def test_audit_log_records_the_winner_and_the_loser(fleet: Fleet, zone: Controller) -> None:
     with partitioned(fleet, zone):
         zone.ctl("label node n1 shelf=3")
@@ -113,6 +89,7 @@ def test_audit_log_records_the_winner_and_the_loser(fleet: Fleet, zone: Controll
         ("set policy zone/sip --config app:a=2", "a later write replaced"),
     ],
 )
+@pytest.mark.usefixtures("unstamped")
 def test_a_resolved_conflict_shows_what_replaced_the_winner(
     fleet: Fleet, zone: Controller, command: str, resolution: str
 ) -> None:
@@ -141,6 +118,7 @@ def test_pruning_a_node_does_not_close_a_conflict(fleet: Fleet, zone: Controller
     assert zone.node_ids() == ["n2"]
 
 
+@pytest.mark.usefixtures("unstamped")
 def test_three_sides_merge_without_losing_a_revert(fleet: Fleet) -> None:
     root, region = fleet.root, fleet.add_controller("region", level="regional")
     zone = fleet.add_controller("zone", region)
@@ -159,6 +137,7 @@ def test_three_sides_merge_without_losing_a_revert(fleet: Fleet) -> None:
     assert config_of(zone, "zone/sip") == {"port": 1, "a": 1, "b": 1, "c": 1}
 
 
+@pytest.mark.usefixtures("unstamped")
 def test_a_conflict_that_arrived_by_bundle_is_merged(fleet: Fleet) -> None:
     root, island = fleet.root, fleet.add_air_gapped_controller("island")
     root.send_bundle(island)
@@ -174,6 +153,7 @@ def test_a_conflict_that_arrived_by_bundle_is_merged(fleet: Fleet) -> None:
     assert config_of(root, "island/sip") == {"port": 1, "a": 1, "b": 1}
 
 
+@pytest.mark.usefixtures("unstamped")
 def test_merge_requires_update_permission_and_hides_secrets(fleet: Fleet, zone: Controller, tmp_path: Path) -> None:
     operator = fleet.add_user("olga", "operator", "zone")
     admin = fleet.add_user("adam", "domain-admin", "zone")
@@ -188,6 +168,7 @@ def test_merge_requires_update_permission_and_hides_secrets(fleet: Fleet, zone: 
     assert config_of(zone, "zone/sip") == {"port": 5060, "a": 1, "pin": secret}
 
 
+@pytest.mark.usefixtures("unstamped")
 def test_large_desired_states_created_on_both_sides_are_merged(fleet: Fleet, zone: Controller) -> None:
     many = " ".join(f"--config app:k{number}=1" for number in range(150))
     conflict = diverge(fleet, zone, "set desired-state n1", many, "--config app:b=1")
@@ -199,6 +180,7 @@ def test_large_desired_states_created_on_both_sides_are_merged(fleet: Fleet, zon
     assert zone.node("n1").desired_state == zone.node("n2").desired_state
 
 
+@pytest.mark.usefixtures("unstamped")
 def test_rejected_merge_reports_its_blocker(fleet: Fleet, zone: Controller) -> None:
     overlap = diverge(fleet, zone, "set policy zone/sip --config", "app:port=1 --config app:a=1", "port=2")
     assert comparison_of(zone, overlap).overlapping_fields == ["policy.components.app.configuration.port"]
@@ -212,6 +194,7 @@ def test_rejected_merge_reports_its_blocker(fleet: Fleet, zone: Controller) -> N
     assert "one side deleted the resource" in merge_error(zone, deletion)
 
 
+@pytest.mark.usefixtures("unstamped")
 def test_removing_the_last_key_does_not_overlap_with_adding_another(fleet: Fleet, zone: Controller) -> None:
     zone.ctl("set conflict --keep-both", diverge(fleet, zone, "label node n1", "site-", "a=1"))
     assert zone.node("n1").spec.labels == {"a": "1"}
@@ -221,6 +204,7 @@ def test_removing_the_last_key_does_not_overlap_with_adding_another(fleet: Fleet
     assert config_of(zone, "zone/sip") == {"a": 1}
 
 
+@pytest.mark.usefixtures("unstamped")
 def test_removing_a_configuration_overlaps_with_adding_a_key(fleet: Fleet, zone: Controller, tmp_path: Path) -> None:
     """A merge would replace the nodes' whole configuration with the new key, which neither side asked for."""
     zone.ctl("set policy zone/sip --config-mode replace --version app=1")
@@ -234,16 +218,43 @@ def test_removing_a_configuration_overlaps_with_adding_a_key(fleet: Fleet, zone:
     assert "overlap in policy.components.app.configuration" in merge_error(zone, conflict)
 
 
-def test_only_the_labels_of_role_bindings_can_be_merged(fleet: Fleet, zone: Controller) -> None:
+@pytest.mark.usefixtures("unstamped")
+def test_a_merge_does_not_grant_one_sides_role_to_the_other_sides_member(fleet: Fleet, zone: Controller) -> None:
     zone.ctl("create role-binding zone/ops --role viewer --member user:bob")
     command = "set role-binding zone/ops"
     labelled = diverge(fleet, zone, "", "label role-binding zone/ops a=1", f"{command} --member user:carol")
     zone.ctl("set conflict --keep-both", labelled)
 
     escalating = diverge(fleet, zone, command, "--role operator", "--member user:dave")
-    assert "only the labels" in merge_error(zone, escalating)
+    assert "overlap in role_binding.members.user:dave, role_binding.role" in merge_error(zone, escalating)
 
 
+def test_only_the_labels_of_a_kind_without_stamps_can_be_merged(fleet: Fleet, zone: Controller) -> None:
+    zone.ctl("create node n2")
+    zone.ctl("create relationship n1 n2 --id link --type signaling")
+    command = "set relationship zone/link"
+    labelled = diverge(fleet, zone, "", "label relationship zone/link a=1", f"{command} --description trunk")
+    zone.ctl("set conflict --keep-both", labelled)
+    spec = zone.ctl("get relationship zone/link -o json").json["relationship"]["spec"]
+    assert (spec["labels"], spec["description"]) == ({"a": "1"}, "trunk")
+
+    assert "only the labels" in merge_error(zone, diverge(fleet, zone, command, "--tag core", "--description spare"))
+
+
+@pytest.mark.usefixtures("unstamped")
+def test_keep_both_resolves_the_other_conflicts_if_one_overlaps(fleet: Fleet, zone: Controller) -> None:
+    overlap = diverge(fleet, zone, "set policy zone/sip --config", "app:port=1", "app:port=2")
+    mergeable = diverge(fleet, zone, "label node n1", "owner=noc", "shelf=3")
+
+    assert "skips 2 open conflicts" in zone.ctl("set conflict --keep-both --all").err
+    assert len(open_conflicts(zone)) == 2
+    zone.ctl("set conflict --keep-both", overlap, mergeable, code=ExitCode.CONFLICT)
+
+    assert [conflict.name for conflict in open_conflicts(zone)] == [f"conflicts/{overlap}"]
+    assert zone.node("n1").spec.labels == {"site": "depot", "owner": "noc", "shelf": "3"}
+
+
+@pytest.mark.usefixtures("unstamped")
 def test_a_compacted_common_version_is_reported(
     fleet: Fleet, zone: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -262,6 +273,7 @@ def test_a_compacted_common_version_is_reported(
     assert "not retained" in merge_error(zone, conflict)
 
 
+@pytest.mark.usefixtures("unstamped")
 def test_write_reports_the_conflict_that_it_closes(fleet: Fleet, zone: Controller, tmp_path: Path) -> None:
     root, file = fleet.root, tmp_path / "node.yaml"
     conflict = diverge(fleet, zone, "label node n1", "owner=noc", "shelf=3")
@@ -282,6 +294,7 @@ def test_write_reports_the_conflict_that_it_closes(fleet: Fleet, zone: Controlle
     assert "node_spec.labels.owner" in root.ctl("describe conflict", conflict).out
 
 
+@pytest.mark.usefixtures("unstamped")
 def test_the_console_keeps_both_and_warns_before_closing_a_conflict(fleet: Fleet, zone: Controller) -> None:
     conflict = diverge(fleet, zone, "label node n1", "owner=noc", "shelf=3")
     page = console_page(fleet, "/domains/zone/conflicts").text
@@ -302,6 +315,7 @@ def test_the_console_keeps_both_and_warns_before_closing_a_conflict(fleet: Fleet
     assert f"closed conflict {conflict}" in console_page(fleet, form, edit, edit).text
 
 
+@pytest.mark.usefixtures("unstamped")
 def test_retry_reports_the_conflict_that_the_first_attempt_closed(fleet: Fleet, zone: Controller) -> None:
     api, item = fleet.root.api, {"node": {"name": "nodes/n1", "spec": {"region": "x"}}}
     conflict = diverge(fleet, zone, "label node n1", "owner=noc", "shelf=3")
@@ -342,6 +356,7 @@ def leave_trial(sites: Sites, zone: Controller, node: Daemon) -> None:
     sites.wait_until(lambda: node.version == "1.0")
 
 
+@pytest.mark.usefixtures("unstamped")
 def test_a_losing_retag_does_not_bring_back_an_aborted_revision(
     sites: Sites, zone: Controller, tagged_node: Daemon
 ) -> None:
@@ -383,6 +398,7 @@ def test_a_concurrent_step_does_not_bring_back_the_revision_that_a_node_has_left
     assert (list(zone.node("n2").spec.tags), tagged_node.version) == (["trial"], "1.0")
 
 
+@pytest.mark.usefixtures("unstamped")
 def test_a_label_after_a_conflict_does_not_let_a_node_rejoin_a_paused_policy(
     sites: Sites, zone: Controller, tagged_node: Daemon
 ) -> None:
