@@ -4,6 +4,7 @@ import pytest
 
 from federation.events.aspects import NODE_SPEC
 from souverix.v1 import domain_pb2, node_pb2
+from tests.fleet.divergence import stop_stamping
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.node_config import config_file, delivered_config
 from tests.fleet.replication import open_conflicts, restore_snapshot, take_snapshot
@@ -169,10 +170,12 @@ def test_secrets_of_stable_and_pinned_revisions_survive_a_key_rotation(fleet: Fl
     assert delivered_config(late) == {"password": "stable"}
 
 
-@pytest.mark.parametrize("resolution", ["--keep-both", "--winner global-control"])
-def test_a_tag_from_a_resolved_conflict_assigns_the_stable_revision(
-    fleet: Fleet, zone: Controller, resolution: str
+@pytest.mark.parametrize("resolution", ["", "--keep-both", "--winner global-control"])
+def test_a_tag_from_a_merge_or_a_resolved_conflict_assigns_the_stable_revision(
+    fleet: Fleet, zone: Controller, resolution: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    if resolution:
+        stop_stamping(monkeypatch)
     zone.ctl("create node n1")
     fleet.advance(seconds=3)
     fleet.partition(zone)
@@ -183,9 +186,10 @@ def test_a_tag_from_a_resolved_conflict_assigns_the_stable_revision(
     fleet.heal(zone)
     fleet.advance(seconds=RECONNECT_TIME_S)
 
-    [conflict] = open_conflicts(zone)
-    zone.ctl(f"set conflict {conflict.name} {resolution}")
-    fleet.advance(seconds=3)
+    if resolution:
+        [conflict] = open_conflicts(zone)
+        zone.ctl(f"set conflict {conflict.name} {resolution}")
+        fleet.advance(seconds=3)
     assert zone.node("n1").assigned_revisions["domains/zone/policies/trial"].startswith("1-")
 
 

@@ -26,7 +26,6 @@ import hashlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from itertools import takewhile
 from typing import Final
 from weakref import WeakKeyDictionary
 
@@ -559,8 +558,8 @@ def _add_concurrency(
 
 def _hold_target_for_merge(history: PolicyHistory) -> PolicyHistory:
     """Stops the rollout of one side's revision while the revision that merges it is missing or awaits approval."""
-    newer = takewhile(lambda revision: revision is not history.current, history.revisions)
-    if not (history.awaits_merge or any(revision.branches for revision in newer)):
+    count = history.revisions.index(history.current) + 1 if history.current else 0
+    if not any(revision.concurrent_ids for revision in history.revisions[:count]):
         return history
     revisions = (
         replace(revision, is_held_for_merge=True) if revision is history.target and revision.is_staged else revision

@@ -1,6 +1,5 @@
 """Revisions keep one order at all controllers, and their decisions merge without losing a decision."""
 
-from functools import partial
 from typing import Any
 
 import pytest
@@ -8,102 +7,17 @@ import pytest
 from controller.fleet.revisions import decisions
 from controller.fleet.revisions.decisions import RolloutId
 from controller.fleet.revisions.edits import EARLIER_REVISIONS, MAX_REVISIONS
-from controller.fleet.revisions.history import PolicyHistory, read_policy_history, read_revision
-from controller.fleet.rollouts.controls import draft_policy_action
+from controller.fleet.revisions.history import read_policy_history, read_revision
 from federation.errors import NotFound, WrongState
 from federation.writes.lost_changes import write_deletion_conflicts
 from federation.writes.proposal import Proposal
-from souverix.v1 import domain_pb2, policy_pb2, rollout_pb2
+from souverix.v1 import domain_pb2, policy_pb2
 from tests.support.builders.components import app, declared_app
-from tests.support.fakes.memory_controller import MemoryController, child_controller, root_controller
+from tests.unit.controller.fleet.revisions.policy_editor import OWNER, PolicyEditor
 from tools.lab.policies import write_policy
 
-OWNER = "region"
 LAST_WRITE_WINS = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
 MASTER_WINS = domain_pb2.CONFLICT_STRATEGY_MASTER_WINS
-
-
-class PolicyEditor:
-    """One controller's access to the owner's policy "p"."""
-
-    def __init__(self, controller: MemoryController) -> None:
-        self.controller, self.domain = controller, controller.identity.domain
-
-    @property
-    def history(self) -> PolicyHistory:
-        return read_policy_history(self.controller.state, OWNER, "p", self.domain)
-
-    @property
-    def order(self) -> list[str]:
-        return [revision.id for revision in self.history.revisions]
-
-    def ids(self, *roles: str) -> list[str]:
-        return [revision.id if (revision := getattr(self.history, role)) else "" for role in roles]
-
-    def write(self, version: str | None, **fields: Any) -> str:
-        """Writes the policy, by default with a strategy. The version None deletes it."""
-        fields.setdefault("strategy", {})
-        spec = None if version is None else policy_pb2.PolicySpec(components=app(version), **fields)
-        return self.controller.submit(
-            lambda p: write_policy(p, OWNER, "p", spec, principal="user:a", unconfirmed=self.domain != OWNER)
-        )
-
-    def release(self, version: str) -> str:
-        revision = self.write(version)
-        self.promote(revision)
-        return revision
-
-    def promote(self, revision: str) -> None:
-        self.mark(decisions.draft_promotion, revision, self.controller.now_ms)
-
-    def fail(self, revision: str, *, abort: bool, cause: str = "failure") -> bool:
-        return self.mark(
-            decisions.draft_stop, revision, self.domain, cause=cause, abort=abort, reason="", principal="c", now_ms=1
-        )
-
-    def mark(self, change: Any, revision: str, *arguments: Any, **options: Any) -> bool:
-        """Applies a function of `decisions`, and returns whether it had something to write."""
-        draft = change(self.controller.state, RolloutId(OWNER, "p", revision), *arguments, **options)
-        if draft is not None:
-            (domain, subject, aspect), body = draft
-            self.controller.submit(lambda p: p.write(domain, subject, aspect, body, principal="c"))
-        return draft is not None
-
-    def control(self, action: str, **fields: Any) -> str:
-        request = rollout_pb2.ControlRolloutRequest(action=f"ROLLOUT_ACTION_{action}", **fields)
-        user = f"user:{self.domain}"
-        return self.controller.submit(
-            lambda p: draft_policy_action(
-                p, partial(p.write, principal=user), read_policy_history(p, OWNER, "p"), request, user, p.wall_ms
-            )
-        )
-
-    def is_paused(self, revision: str) -> bool:
-        return decisions.read_decisions(self.controller.state, RolloutId(OWNER, "p", revision), self.domain).is_paused
-
-    def sync(self, other: PolicyEditor) -> None:
-        self.controller.receive_from(other.controller)
-        other.controller.receive_from(self.controller)
-
-
-@pytest.fixture
-def root() -> PolicyEditor:
-    return PolicyEditor(root_controller())
-
-
-@pytest.fixture
-def owner(root: PolicyEditor) -> PolicyEditor:
-    """The policy's master-of-record. Its clock is behind, so its concurrent writes are the earlier ones."""
-    site = PolicyEditor(child_controller(root.controller, "region-control", OWNER))
-    root.controller.now_ms += 1000
-    return site
-
-
-@pytest.fixture
-def zone(owner: PolicyEditor) -> PolicyEditor:
-    site = PolicyEditor(child_controller(owner.controller, "zone-control", "zone"))
-    site.controller.now_ms += 1000
-    return site
 
 
 @pytest.mark.parametrize(
