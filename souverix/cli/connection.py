@@ -40,8 +40,8 @@ def conflict_notices(request: Any, reply: Any) -> list[str]:
         return []
     verb = "closed" if reply.receipt.domain else "would close"
     return [
-        f"this write {verb} conflict {conflict.name.removeprefix('conflicts/')} of {conflict.resource},"
-        " without merging the losing side's changes"
+        f"this write {verb} conflict {conflict.name.removeprefix('conflicts/')} of {conflict.resource}"
+        " by replacing the contested values"
         for conflict in reply.receipt.closed_conflicts
         if conflict.name != getattr(request, "name", "")
     ]

@@ -20,7 +20,7 @@ from souverix.field_paths import quote_segment
 
 LABELS_HELP = (
     "KEY=VALUE adds or updates a label, and KEY- removes it. Other labels are preserved, even if "
-    "another user changes them concurrently. A label that already has the value counts as no change."
+    "another user changes them concurrently."
 )
 
 
@@ -98,7 +98,7 @@ def add_label(kind: Resource) -> None:
         kind.present_write(session, reply, name, "labeled", option_values)
 
     changes = click.argument("changes", metavar="KEY=VALUE|KEY-...", nargs=-1, required=True)
-    help = f"Change the labels of {kind.with_article}.\n\n{LABELS_HELP}"
+    help = f"Change the labels of {kind.with_article}.\n\n{LABELS_HELP}{kind.unchanged_help}"
     example = f"{kind.example} team=network draft-"
     kind.add_command(verbs.label, run, help, example, kind.argument, changes, options.change_options)
 

@@ -89,6 +89,8 @@ class Resource:
     #: Extra field values for the List and Watch requests of `get`.
     listing_fields: Mapping[str, Any] = field(default_factory=dict)
     node_impact: NodeImpact | None = None
+    #: Whether concurrent edits of different fields are merged.
+    merges_by_field: bool = False
     #: Returns a warning, or an empty string, given the written resource and the option values.
     warning: Callable[[Any, Mapping[str, Any]], str] = lambda resource, given: ""
     #: Returns a summary that `describe` prints before the fields, or None.
@@ -103,6 +105,14 @@ class Resource:
     def with_article(self) -> str:
         """The noun with its article."""
         return f"{'an' if self.noun[0] in 'aeiou' else 'a'} {self.noun}"
+
+    @property
+    def unchanged_help(self) -> str:
+        """The paragraph that the help of an update has about repeating the current value, if any."""
+        return self.merges_by_field * (
+            "\n\nRepeating the current value prints `unchanged`, and overrules no concurrent change. If the command "
+            "names a field that is in conflict, it decides that field instead."
+        )
 
     @property
     def list_command(self) -> str:
@@ -478,7 +488,7 @@ class Resource:
             f"Update {self.with_article}. Options change individual fields. A file replaces the "
             f"entire {' or '.join(self.writable).replace('_', ' ')} that it contains.\n\nAn etag in "
             "the file is used unless --etag is given. If the etag no longer matches, the command "
-            f"fails with exit code 4.{extra_help}",
+            f"fails with exit code 4.{self.unchanged_help}{extra_help}",
             f"{self.example} {example}",
             self.argument,
             self._file_option,

@@ -11,6 +11,7 @@ from souverix.cli.commands.declarations import KINDS
 from souverix.cli.commands.fleet_changes import plan_changes
 from souverix.cli.exit_codes import ExitCode
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.levels import restart_at_level
 from tests.fleet.replication import open_conflicts
 from tests.fleet.runtime import Output
 from tests.fleet.sites import Sites
@@ -296,6 +297,22 @@ def test_apply_changes_other_fields_but_closes_no_conflict(fleet: Fleet) -> None
 
     apply(fleet, policy("zone/sip", trunk="third", port=1), options="--take-over")
     assert not open_conflicts(zone)
+
+
+def test_the_controller_refuses_a_write_that_would_close_a_conflict_indirectly(fleet: Fleet) -> None:
+    zone = fleet.add_controller("zone")
+    apply(fleet, policy("zone/sip", trunk="primary", port=1))
+    disconnect(fleet, zone)
+    zone.ctl("set policy zone/sip --config app:trunk=backup --yes")
+    fleet.advance(seconds=1)
+    apply(fleet, policy("zone/sip", port=1))
+    reconnect(fleet, zone)
+
+    without_component = {"policy": {"name": "zone/sip", "spec": {}}}
+    assert "open conflict" in apply(fleet, without_component, code=KEPT).err
+    restart_at_level(fleet, 1, fleet.root)  # An unstamped write replaces the whole value.
+    assert "open conflict" in apply(fleet, policy("zone/sip", port=2), code=KEPT).err
+    assert open_conflicts(zone)
 
 
 def test_a_moved_node_keeps_the_manual_changes_of_a_merge(fleet: Fleet) -> None:

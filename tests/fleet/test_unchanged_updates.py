@@ -154,6 +154,14 @@ def test_the_console_editor_leaves_the_conflict_of_another_field_open(fleet: Fle
     assert open_conflicts(zone)
 
 
+def test_the_console_says_that_nothing_was_changed(fleet: Fleet) -> None:
+    fleet.root.ctl("create policy global/radio --config app:power=20")
+
+    page = console_page(fleet, "/do/remove-strategy?name=domains/global/policies/radio&reason=test", {})
+
+    assert "nothing was changed" in page.text
+
+
 def test_an_unchanged_update_waits_for_durability(fleet: Fleet, zone: Controller) -> None:
     command = f"{SET_RADIO} app:power=20 --wait-durable global --timeout 5s"
     assert "durable at zone, global" in zone.ctl(command).out

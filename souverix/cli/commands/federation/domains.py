@@ -160,6 +160,7 @@ def print_waiting_note(session: Session, domain: domain_pb2.Domain) -> None:
 
 DOMAINS = Resource(
     message=domain_pb2.Domain,
+    merges_by_field=True,
     noun="domain",
     plural="domains",
     names="domains/*",

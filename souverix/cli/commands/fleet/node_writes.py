@@ -77,6 +77,9 @@ def set_desired_state(session: Session, name: str, replace: bool, etag: str | No
     write instead fails with exit code 4 if the node has changed since you read that etag. With --dry-run, the command
     says whether the change would wait, for example for a soak or a maintenance window.
 
+    Repeating the current value prints `unchanged`, and overrules no concurrent change. If the command names a field
+    that is in conflict, it decides that field instead.
+
     \b
     souverixctl set desired-state a1-gw-1 --version sip=2.1.0
     souverixctl set desired-state a1-gw-1 --config sip:stir.mode=enforce --wait-durable global

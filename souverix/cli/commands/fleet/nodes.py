@@ -115,6 +115,7 @@ def _format_desired_versions(node: node_pb2.Node) -> str:
 
 NODES = Resource(
     message=node_pb2.Node,
+    merges_by_field=True,
     noun="node",
     plural="nodes",
     names="nodes/*",
@@ -245,7 +246,7 @@ def _fetch_without_stale_policies[Reply](session: Session, request: Any, fetch: 
 
 @verbs.label.command(
     "node",
-    help=f"Change the labels of a node, or of all nodes that match.\n\n{LABELS_HELP}\n\n\b\n"
+    help=f"Change the labels of a node, or of all nodes that match.\n\n{LABELS_HELP}{NODES.unchanged_help}\n\n\b\n"
     "souverixctl label node a1-gw-1 site=harbour rack-\n"
     "souverixctl label nodes --domain edge-zone-a1 site=harbour",
 )

@@ -39,6 +39,7 @@ def _format_revision(policy: policy_pb2.Policy) -> str:
 
 POLICIES = Resource(
     message=policy_pb2.Policy,
+    merges_by_field=True,
     noun="policy",
     plural="policies",
     names="domains/*/policies/*",

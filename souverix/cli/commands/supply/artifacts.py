@@ -490,6 +490,7 @@ def _show_verdict(session: Session, verdict: artifact_pb2.ArtifactVerdict) -> No
 
 POLICIES = Resource(
     message=artifact_pb2.SupplyPolicy,
+    merges_by_field=True,
     noun="supply policy",
     plural="supply policies",
     names="domains/*/supply-policy",

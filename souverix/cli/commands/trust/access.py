@@ -35,6 +35,7 @@ def format_role(message: Message) -> str:
 
 BINDINGS = Resource(
     message=access_pb2.RoleBinding,
+    merges_by_field=True,
     noun="role binding",
     plural="role bindings",
     names="domains/*/bindings/*",
