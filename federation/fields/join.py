@@ -253,28 +253,29 @@ class Join:
         value = next((holder.write for holder in holders if holder.source == body), None)
         value = value or _with_body(holders[0].write, body)
         violation = find_violation(self._key.aspect, body, [holder.source for holder in holders])
+        repairs = self._find_repairs(holders, violation) if violation else {}
+        invalid_paths = sorted(set[Path]().union(*repairs.values()))
+        paths = tuple(dict.fromkeys([*(conflict.path for conflict in self.conflicts), *invalid_paths]))
         if self.conflicts:
-            paths = tuple(conflict.path for conflict in self.conflicts)
-            return FieldMerge(value, tuple(self.conflicts), violation, paths, self._build_contested_sides())
-        if violation is None:
-            return FieldMerge(value)
-        document = to_document(body)
-        paths_by_side = [
-            [
-                path
+            sides = self._build_contested_sides(repairs)
+        else:
+            sides = tuple(self._build_side(write, sources.items()) for write, sources in repairs.items())
+        return FieldMerge(value, tuple(self.conflicts), violation, paths, sides)
+
+    def _find_repairs(self, holders: list[_Holder], violation: Violation) -> dict[Write, dict[Path, Any]]:
+        """Returns, for each sibling, the invalid fields in which it differs from the merged value, with its body."""
+        document = to_document(self.value.body)
+        return {
+            holder.write: {
+                path: holder.source
                 for path, merged, own in iter_differences(document, holder.document)
                 if not _is_same(merged, own) and (is_within(path, violation.path) or is_within(violation.path, path))
-            ]
+            }
             for holder in holders
-        ]
-        sides = tuple(
-            self._build_side(holder.write, ((path, holder.source) for path in side_paths))
-            for holder, side_paths in zip(holders, paths_by_side, strict=True)
-        )
-        return FieldMerge(value, (), violation, tuple(sorted(set().union(*paths_by_side))), sides)
+        }
 
-    def _build_contested_sides(self) -> Siblings:
-        latest: dict[Origin, Write] = {}
+    def _build_contested_sides(self, repairs: dict[Write, dict[Path, Any]]) -> Siblings:
+        latest = {write.origin: write for write in repairs}
         losses: defaultdict[Origin, dict[Path, Any]] = defaultdict(dict)
         for path, winners, overruled in self._contested:
             for change, _, _ in (*winners, *overruled):
@@ -283,7 +284,11 @@ class Join:
                 losses[change.origin][path] = source
         ranked = sorted(latest.values(), key=self._get_order, reverse=True)
         ranked.sort(key=lambda change: len(losses[change.origin]))
-        return tuple(self._build_side(change, losses[change.origin].items()) for change in ranked)
+        repairs_by_origin = {write.origin: sources for write, sources in repairs.items()}
+        return tuple(
+            self._build_side(change, (repairs_by_origin.get(change.origin, {}) | losses[change.origin]).items())
+            for change in ranked
+        )
 
     def _build_side(self, change: Write, sources: Iterable[tuple[Path, Any]]) -> Write:
         body = copy.deepcopy(self.value.body)

@@ -2,10 +2,13 @@
 
 import pytest
 
+from controller.fleet.assignment.redundancy_groups import GroupRule, find_group_rule
+from controller.fleet.attestation.policy import resolve_attestation_policy
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.partitions import partitioned
 from tests.fleet.replication import open_conflicts
 from tests.fleet.sites import Sites
+from tests.fleet.theft import replica_of
 
 
 def resolve(at: Controller, winner: Controller) -> None:
@@ -46,18 +49,41 @@ def test_removing_different_tags_does_not_apply_a_policy_to_every_node(sites: Si
     sites.wait_until(lambda: selected.version == "2.0" and selected.is_up)
 
     with partitioned(fleet, zone):
-        zone.ctl("set policy zone/sip --node-tag voice --yes")
-        root.ctl("set policy zone/sip --node-tag edge --yes")
+        zone.ctl("set policy zone/sip --node-tag voice --priority 1 --yes")
+        root.ctl("set policy zone/sip --node-tag edge --priority 2 --yes")
 
     assert "selects more nodes than on any side" in " ".join(zone.ctl("get drift n1").out.split())
     edit = zone.ctl("set policy zone/sip --policy-version v2 --yes", code=None)
     assert "concurrent edits have made policies/sip invalid" in edit.err
 
-    resolve(zone, winner=zone)
+    resolve(zone, winner=zone)  # One choice decides both the priority and the tags.
     sites.wait(30)
     assert (selected.versions, other.versions) == (["2.0"], [])
     assert not open_conflicts(root)
     assert not zone.attention("COMPONENT_GUARDED")
+
+
+def test_invalid_merged_domain_settings_keep_their_stricter_meaning(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    zone.ctl("set domain zone --redundancy-label pair --yes")
+    zone.ctl("set attestation-policy zone --pin agent.program")
+
+    with partitioned(fleet, zone):
+        zone.ctl("set domain zone --redundancy-max-unavailable 2 --yes")
+        zone.ctl("set attestation-policy zone --pin agent.program --max-age 3h")
+        root.ctl("set domain zone --unset redundancy-label --yes")
+        root.ctl("set attestation-policy zone --pin agent.program --interval 5h")
+
+    assert len(open_conflicts(zone)) == 2
+    state = replica_of(zone).state
+    assert find_group_rule(state, "zone") == GroupRule("zone", "pair", 2)
+    attestation = resolve_attestation_policy(state, "zone")
+    assert (attestation.interval_ms, attestation.max_age_ms) == (5_400_000, 10_800_000)
+
+    for conflict in open_conflicts(zone):
+        zone.ctl("set conflict", conflict.name.rpartition("/")[2], "--winner", root.id)
+    assert find_group_rule(state, "zone") is None
+    assert not open_conflicts(zone)
 
 
 def test_a_quarantine_beats_a_later_concurrent_transition(fleet: Fleet) -> None:

@@ -217,9 +217,15 @@ class GroupStatus(NamedTuple):
 def find_group_rule(state_view: StateView, domain: str) -> GroupRule | None:
     """Returns the rule that groups a domain's nodes, which is the nearest declaration on its path, or None."""
     for ancestor in reversed(path_to(state_view, domain)):
-        spec = DOMAIN_SPEC.read(state_view, ancestor, f"domains/{ancestor}")
-        if spec is not None and (declaration := spec.redundancy_groups).label:
-            return GroupRule(ancestor, declaration.label, declaration.max_unavailable or 1)
+        key = Key(ancestor, f"domains/{ancestor}", DOMAIN_SPEC)
+        if (spec := key.read(state_view)) is None:
+            continue
+        label, max_unavailable = spec.redundancy_groups.label, spec.redundancy_groups.max_unavailable
+        if max_unavailable and not label:
+            # An invalid merge: one side has removed the label, and the other has set a limit. The groups stay.
+            label = max(write.body().redundancy_groups.label for write in state_view.siblings(key))
+        if label:
+            return GroupRule(ancestor, label, max_unavailable or 1)
     return None
 
 
