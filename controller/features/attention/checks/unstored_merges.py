@@ -29,7 +29,7 @@ UNSTORED_MERGE = AttentionKind(
     attention_pb2.ATTENTION_KIND_UNSTORED_MERGE,
     weight=20,
     title="An older controller misses merged changes in {domain}",
-    group_title="An older controller misses merged changes in {count} domains",
+    group_title="{count} domains in {domain} have merged changes that an older controller misses",
     group_next_step="get attention --kind unstored-merge --domain {domain}",
     has_start_time=False,
     from_log=False,

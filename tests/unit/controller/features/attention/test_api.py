@@ -13,6 +13,7 @@ from controller.features.attention.checks.connectivity import NODE_DISCONNECTED
 from controller.features.attention.items import format_summary_title
 from controller.features.attention.queue import AttentionQueue, QueueItem
 from controller.fleet.attention.rules import Severity
+from controller.fleet.skew.builds import record_joined_build
 from controller.fleet.state_view import timestamp
 from controller.pki.signing import Ed25519Signer
 from controller.rpc.paging import encode_token, query_digest
@@ -313,6 +314,7 @@ async def test_unreachable_controller_raises_an_item_at_its_peer(root: Controlle
             (1,),
             proposal.wall_ms,
         )
+        record_joined_build(proposal, "edge-a1", root.replica.build, principal="user:test")
 
     await root.replica.journal().submit(declare)
     await create_nodes(root, "z1", domain="edge-a1")
