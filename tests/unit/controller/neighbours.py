@@ -276,10 +276,11 @@ class Neighbours:
         }
         for name, spec in policies.items():
             await self.as_root("global", "CreatePolicy", domain="global", policy_id=name, spec=spec)
-        await self.sync()
-        # The operator was an admin. The zone edited that binding during a partition, and the region then demoted it.
-        await self.cut()
+        # The operator was a viewer. During a partition, the region made it an admin, and the zone an operator.
         key = Key("zone-a", "bindings/operator", ROLE_BINDING)
+        await self.write("zone-a", key, access_pb2.RoleBindingSpec(role=ROLES["viewer"], members=["user:operator"]))
+        await self.sync()
+        await self.cut()
         for at, role in (("region", options_pb2.ROLE_DOMAIN_ADMIN), ("zone-a", ROLES["operator"])):
             await self.write(at, key, access_pb2.RoleBindingSpec(role=role, members=["user:operator"]))
             written_ms = wall_clock_ms()
