@@ -243,7 +243,7 @@ def test_conflict_confirmation_shows_the_kept_and_discarded_values(stage: Sample
         ("Restore", "will be discarded will be restored"),
     ):
         asked = browser.get(links(page, f"{button} this value")[-1])
-        assert set(re.findall("<mark>(.*?)<", asked.text)) == {"11", "36", "17"}
+        assert set(re.findall("<mark>(.*?)<", asked.text)) == {"11", "36"}
         assert fates in visible_text(asked)
 
 

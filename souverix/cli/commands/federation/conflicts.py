@@ -115,7 +115,7 @@ def describe_conflict(session: Session, name: str) -> None:
     command = f"souverixctl set conflict {options.short_name(name)}"
     if comparison.HasField("merged"):
         output.note(f"to keep both: {command} --keep-both")
-    elif comparison.base_retained or conflict.fields:
+    elif comparison.base_retained and not conflict.fields:
         output.line(f"cannot keep both: {comparison.merge_blocker}")
     if conflict.aspect == aspect_names.AUTHORITY:
         output.note(f"to resolve it: souverixctl federation transfer-authority {conflict.domain} --to CONTROLLER")
