@@ -1,7 +1,7 @@
 """RBAC roles and their hierarchy."""
 
 from controller.fleet.skew.enums import OpenEnum
-from souverix.role_hierarchy import includes_role
+from federation.fields.roles import includes_role
 from souverix.v1 import options_pb2
 
 

@@ -10,7 +10,7 @@ from typing import Any, Final
 from federation.events import aspects
 from federation.events.identifiers import Aspect
 from federation.fields.documents import LIFECYCLE_PATH, Path
-from souverix.role_hierarchy import includes_role
+from federation.fields.roles import includes_role
 from souverix.v1 import lifecycle_pb2
 
 #: Given the concurrent values of a field, returns those that may win. None stands for a removed or default value.
