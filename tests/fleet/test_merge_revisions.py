@@ -5,13 +5,15 @@ from typing import Any
 
 import pytest
 
+from controller.fleet.revisions.decisions import RolloutId
+from souverix.internal.v1.revisions_pb2 import RolloutDecisionLog
 from souverix.v1.domain_pb2 import TransferAuthorityRequest
 from tests.fleet.divergence import partitioned
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.node_config import delivered_config
 from tests.fleet.runtime import Host
 from tests.fleet.sites import Sites
-from tests.fleet.theft import mark_time, rebuild, revoke
+from tests.fleet.theft import commit, mark_time, rebuild, revoke
 
 POLICY = "zone/sip"
 SOAK_TIME_S = 20
@@ -154,6 +156,40 @@ def test_an_air_gapped_master_of_record_merges_at_the_import(fleet: Fleet) -> No
     root.send_bundle(zone)
     fleet.advance(seconds=5)
     assert configs(nodes) == [MERGED, MERGED]
+
+
+def test_an_import_previews_and_pauses_the_merge(sites: Sites) -> None:
+    root, zone = sites.fleet.root, sites.fleet.add_air_gapped_controller("zone")
+    root.send_bundle(zone)
+    daemon = sites.add_node("n1", zone)
+    zone.ctl(f"create policy {POLICY} --config sip:trunk=primary {STAGED} --yes")
+    zone.send_bundle(root)
+    zone.ctl(f"set policy {POLICY} --config sip:trunk=backup --yes")
+    sites.wait_until(lambda: "COMPLETED" in zone.ctl(f"rollout status {POLICY}").out, step_s=10)
+    root.ctl(f"set policy {POLICY} --config sip:ttl=60 --yes")
+
+    files = root.export_bundle(zone)
+    [restart] = zone.ctl("bundle import --dry-run -o json", *files).json["preview"]["restarts"]
+    assert restart["component"] == "sip"
+    zone.ctl("bundle import --pause-rollouts", *files)
+    sites.wait(ROLLOUT_TIME_S)
+    assert json.loads(daemon.config_file.read_text()) == {"trunk": "backup"}
+    zone.ctl(f"rollout resume {POLICY}")
+    sites.wait_until(lambda: json.loads(daemon.config_file.read_text()) == MERGED)
+
+
+def test_a_subdomains_late_stop_of_a_parent_reaches_the_merge(fleet: Fleet, zone: Controller) -> None:
+    site = fleet.add_controller("site", zone)
+    zone.ctl(f"create policy {POLICY} --config app:ttl=30 {STAGED} --yes")
+    with partitioned(fleet, zone):
+        reroute(zone)
+        change_ttl(fleet.root)
+    parent = RolloutId("zone", "sip", list_revisions(zone)[1]["id"])
+
+    stop = RolloutDecisionLog(stops=[{"id": 1, "reason": "n1 failed"}])
+    commit(fleet, site, lambda proposal: proposal.write(*parent.key_in("site"), stop, principal="controller:site"))
+
+    assert f"inherited from revision {parent.revision}: n1 failed" in zone.ctl(f"rollout status {POLICY}").out
 
 
 def test_a_zone_keeps_its_revision_until_an_upstream_master_of_record_merges(fleet: Fleet) -> None:

@@ -70,7 +70,7 @@ RULES: Final = (
     ),
     RolloutStateRule(
         ROLLOUT_STATE_WAITING,
-        "concurrent edits have no merge revision yet",
+        "concurrent edits are waiting for their merge revision",
         lambda now: now.rollout.merge_blocker,
         lambda now: now.rollout.merge_blocker,
     ),

@@ -73,8 +73,8 @@ from controller.fleet.documents import get_value
 from controller.fleet.domain_rules import path_to
 from controller.fleet.drift_waivers import CONFIGURATION_FIELD, UPDATER_FIELD, VERSION_FIELD
 from controller.fleet.revisions.branches import find_missing_parent
-from controller.fleet.revisions.decisions import RolloutId
-from controller.fleet.revisions.history import Revision, histories_on_path, parse_generation, read_revision
+from controller.fleet.revisions.decisions import RolloutId, parse_generation
+from controller.fleet.revisions.history import Revision, histories_on_path, read_revision
 from controller.fleet.skew.removed_features import explain_named_policy
 from controller.fleet.state_view import StateView, committed_state
 from controller.fleet.supply.applications import find_application_blocker

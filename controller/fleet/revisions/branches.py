@@ -21,8 +21,9 @@ import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import count, pairwise
+from typing import NamedTuple
 
-from controller.fleet.revisions.decisions import RolloutId, Writer
+from controller.fleet.revisions.decisions import RolloutId, Writer, parse_generation
 from controller.fleet.state_view import StateView, committed_state, get_authority_table
 from federation.events.aspects import POLICY_HISTORY, POLICY_REVISION
 from federation.events.causality import covers
@@ -36,6 +37,19 @@ type Branch = tuple[str, ...]
 
 #: The IDs of the revisions that are concurrent with each revision. Revisions that have none are omitted.
 type Concurrency = Mapping[str, frozenset[str]]
+
+
+class _Arrival(NamedTuple):
+    """How a revision has reached this controller."""
+
+    is_own: bool
+    #: The position in this controller's log, or infinity if the revision is not committed yet.
+    offset: float
+    #: How far upstream of the policy's nodes the revision was written.
+    hops: int
+    is_from_upstream: bool
+    is_staged: bool
+    generation: int
 
 
 def write_branches(write: Writer, rollout: RolloutId, branches: Iterable[Branch]) -> None:
@@ -131,23 +145,47 @@ def find_sidelined(state_view: StateView, owner: str, policy: str, domain: str, 
     Other controllers cannot know that order, and all must agree on the target of a staged rollout. They assume that the
     edit from the controller that is closest to the nodes came first.
     """
-    state = committed_state(state_view)
-    serves_nodes = get_authority_table(state_view).controllers_on_path(domain)[:1] == (state.controller,)
-    expected_order, offsets, staged_ids = {}, {}, set()
-    for name in concurrency:
-        writes = state_view.siblings(Key(owner, RolloutId(owner, policy, name).subject, POLICY_REVISION))
-        record, hops = writes[0].body(), min(_count_hops(state_view, owner, write) for write in writes)
-        expected_order[name] = hops, record.is_from_upstream, name
-        offsets[name] = min(_find_offset(state_view, owner, write) for write in writes)
-        if record.spec.HasField("strategy"):
-            staged_ids.add(name)
+    controller = committed_state(state_view).controller
+    serves_nodes = get_authority_table(state_view).controllers_on_path(domain)[:1] == (controller,)
+    arrivals = {name: _read_arrival(state_view, RolloutId(owner, policy, name)) for name in concurrency}
+    offsets = {name: _find_applied_offset(name, arrivals, concurrency) for name in concurrency}
 
     def came_first(name: str, other: str) -> bool:
-        if serves_nodes and offsets[name] != offsets[other] and not {name, other} <= staged_ids:
-            return offsets[name] < offsets[other]
-        return expected_order[name] < expected_order[other]
+        first, second = arrivals[name], arrivals[other]
+        if serves_nodes and not (first.is_staged and second.is_staged):
+            # A controller's own revision builds on all revisions that it had applied.
+            if first.is_own != second.is_own:
+                return first.is_own
+            if offsets[name] != offsets[other]:
+                return offsets[name] < offsets[other]
+        return (first.hops, first.is_from_upstream, name) < (second.hops, second.is_from_upstream, other)
 
     return {name for name, others in concurrency.items() if any(came_first(other, name) for other in others)}
+
+
+def _read_arrival(state_view: StateView, rollout: RolloutId) -> _Arrival:
+    """Reads where a revision came from. Several controllers can have written the same merge revision."""
+    writes = state_view.siblings(Key(rollout.owner, rollout.subject, POLICY_REVISION))
+    record, controller = writes[0].body(), committed_state(state_view).controller
+    return _Arrival(
+        is_own=any(write.origin.controller == controller for write in writes),
+        offset=min(_find_offset(state_view, rollout.owner, write) for write in writes),
+        hops=min(_count_hops(state_view, rollout.owner, write) for write in writes),
+        is_from_upstream=record.is_from_upstream,
+        is_staged=record.spec.HasField("strategy"),
+        generation=parse_generation(rollout.revision),
+    )
+
+
+def _find_applied_offset(name: str, arrivals: Mapping[str, _Arrival], concurrency: Concurrency) -> float:
+    """Returns when an edit took effect here. It waits for the upstream edits that it cites (`state/citations.py`)."""
+    own = arrivals[name]
+    cited_offsets = (
+        arrival.offset
+        for other, arrival in arrivals.items()
+        if arrival.hops and arrival.generation < own.generation and other not in concurrency[name]
+    )
+    return max(own.offset, max(cited_offsets, default=0))
 
 
 def _find_ancestry(
@@ -208,7 +246,6 @@ def _count_hops(state_view: StateView, owner: str, write: Write) -> int:
 
 
 def _find_offset(state_view: StateView, owner: str, write: Write[RevisionRecord]) -> float:
-    """Returns the position of a revision in this controller's log, or infinity if it is not committed yet."""
     stream = committed_state(state_view).streams.get(get_own_stream(owner, write.origin, POLICY_REVISION))
     offset = stream.index.find_offset(write.sequence) if stream else None
     return math.inf if offset is None else offset

@@ -112,6 +112,12 @@ class DecisionLog(NamedTuple):
         return self._replace(stops=_sort_stops((*self.stops, *stops)))
 
 
+def parse_generation(revision_id: str) -> int:
+    """Returns the number in a revision ID, or 0 if the ID is malformed."""
+    digits = revision_id.partition("-")[0]
+    return int(digits) if digits.isdecimal() and len(digits) < 20 else 0
+
+
 def read_decisions(state_view: StateView, rollout: RolloutId, domain: str = "") -> DecisionLog:
     """Returns a rollout's decisions: its approval, promotion, pauses and aborts.
 

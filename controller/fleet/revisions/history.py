@@ -39,7 +39,13 @@ from controller.fleet.revisions.branches import (
     join_indexes,
     read_branches,
 )
-from controller.fleet.revisions.decisions import DecisionLog, RolloutId, read_decisions, read_local_decisions
+from controller.fleet.revisions.decisions import (
+    DecisionLog,
+    RolloutId,
+    parse_generation,
+    read_decisions,
+    read_local_decisions,
+)
 from controller.fleet.revisions.holds import Hold, find_change, is_manual, read_fields
 from controller.fleet.revisions.inheritance import inherit_decisions
 from controller.fleet.revisions.sites import find_site, read_clearance_ms
@@ -498,12 +504,6 @@ def spec_digest(spec: PolicySpec | None) -> bytes:
     if spec is None:
         return b""
     return hashlib.sha256(serialize_canonical(spec)).digest()[:16]
-
-
-def parse_generation(revision_id: str) -> int:
-    """Returns the number in a revision ID, or 0 if the ID is malformed."""
-    digits = revision_id.partition("-")[0]
-    return int(digits) if digits.isdecimal() and len(digits) < 20 else 0
 
 
 def _build_history(state_view: StateView, owner: str, policy: str, domain: str) -> PolicyHistory:

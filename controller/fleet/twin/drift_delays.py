@@ -135,6 +135,8 @@ def _explain_policy_lag(
     state_view, domain = node.state_view, node.domain
     if revision.is_aborted:
         return drift_pb2.DELAY_REASON_ABORTED, "was aborted"
+    if revision.is_held_for_merge:
+        return drift_pb2.DELAY_REASON_PAUSED, "waits for the merge with a concurrent edit"
     if revision.is_paused or why_release_changed(state_view, revision):
         return drift_pb2.DELAY_REASON_PAUSED, "is paused"
     if revision is node.assignments.histories[policy].withheld:

@@ -7,6 +7,7 @@ unrelated to this controller's subtree. The limits apply per kind, so that many 
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
+from functools import partial
 from itertools import chain, islice
 from typing import Final
 
@@ -16,6 +17,7 @@ from controller.features.peers.review.revisions import MAX_VERSIONS, list_delive
 from controller.features.policies.restarts import FindPayload
 from controller.fleet.audit.changes import truncate_value
 from controller.fleet.revisions.history import PolicyHistory, Revision, read_policy_history
+from controller.fleet.revisions.merges import write_merge
 from controller.fleet.rollouts.domain_rollouts import RECORD_COLLECTIONS
 from controller.fleet.rollouts.gates import find_site_revision
 from controller.fleet.supply.platforms import get_required_payloads, release_contents
@@ -24,6 +26,7 @@ from controller.replica.replica import Replica
 from controller.sync.bundle.dry_run import MAX_RETAINED_SUBJECTS, DryRun
 from controller.sync.bundle.resources import Resource, find_relinked, find_resource
 from federation.events.aspects import ARTIFACT, REVOCATION
+from federation.writes.proposal import Proposal
 from souverix.formatting import format_count
 from souverix.payloads.transfers import Payloads
 from souverix.trust.digests import is_digest
@@ -81,6 +84,7 @@ class ImportReview:
         preview.warnings.extend(self._iter_warnings())
         # A child cannot change what this controller's nodes run, and its own nodes have acted already.
         if self._dry_run.is_from_parent:
+            await self._dry_run.submit(partial(_write_merges, resources=related))
             await self._add_revisions(related)
             await predict_restarts(self._replica, self._after, related, self._find_payload, preview)
         return preview
@@ -227,6 +231,13 @@ class ImportReview:
 def _get_versions(revision: Revision | None) -> set[tuple[str, str]]:
     components = revision.spec.components.items() if revision else ()
     return {(name, spec.target_version) for name, spec in components if spec.target_version}
+
+
+def _write_merges(proposal: Proposal, resources: Iterable[Resource]) -> None:
+    """Writes the merge revisions that would follow the import, so that the preview has their restarts."""
+    for resource in resources:
+        if resource.collection == "policies" and not proposal.signing_blocked:
+            write_merge(proposal, resource.domain, resource.id)
 
 
 def _get_rank(item: tuple[Resource, set[str]]) -> tuple[bool, Resource]:

@@ -164,6 +164,17 @@ def test_a_controller_keeps_its_nodes_on_the_side_that_it_received_first(sides: 
     assert [sides.merge().id] == sides.zone.ids("baseline")
 
 
+def test_an_edit_that_waited_for_a_cited_event_does_not_count_as_first(sides: Sides) -> None:
+    sides.start()
+    sides.edit(sides.root)
+    receive_origin(sides.middle, sides.root)
+    sides.edit(sides.middle, b=1)
+    receive_origin(sides.owner, sides.middle)
+    local = sides.edit(sides.owner, a=1)
+    sides.sync()
+    assert sides.owner.ids("baseline") == [local]
+
+
 def test_a_merge_revision_waits_for_its_parents(sides: Sides) -> None:
     sides.start()
     local, _ = sides.diverge()
