@@ -6,7 +6,8 @@ from typing import Any
 from controller.features.peers.unapplied_batches import find_unapplied_batches
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Key, Origin, StreamId
-from federation.events.merge import WIN_EXPLANATIONS, Siblings, conflicting_writes, find_win_reason, pick_winner
+from federation.events.merge import WIN_EXPLANATIONS, Siblings, find_win_reason, pick_winner
+from federation.fields.values import conflicting_writes
 from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
 

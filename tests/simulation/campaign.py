@@ -100,6 +100,8 @@ class Summary:
         return (
             f"seeds={self.seeds} seconds={self.seconds:.1f} seeds/s={rate:.1f} events={figures.events} "
             f"writes={figures.writes} conflicts={figures.conflicts} transfers={figures.transfers} "
+            f"field_edits={figures.field_edits} merges={figures.merges} field_conflicts={figures.field_conflicts} "
+            f"merge_revisions={figures.merge_revisions} "
             f"crashes={figures.crashes} partitions={figures.partitions} operator_actions={figures.operator_actions} "
             f"revocations={figures.revocations} forgeries={figures.forgeries} restores={figures.restores} "
             f"dropped={figures.dropped} removed={figures.removed} "

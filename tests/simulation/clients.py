@@ -5,9 +5,12 @@ As in the controller's write path, a write is executed either by the master-of-r
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
+from random import Random
 from typing import Any
 
 from controller.fleet.audit.entries import write_audit
+from controller.fleet.state_view import exists
 from controller.replica.node_rules import check_autonomy
 from controller.replica.writes import WriteContext
 from federation.errors import AuthorityError, FederationError, NotFound
@@ -20,6 +23,7 @@ from federation.writes.proposal import Proposal
 from federation.writes.transfers import plan_transfer
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import audit_pb2, domain_pb2, node_pb2, policy_pb2
+from tests.simulation.fields.edits import RESOURCES, apply_edit
 from tests.simulation.fleet import STRATEGIES, Controller, Fleet
 from tests.simulation.forwarding import forward_request
 from tests.simulation.history import Place, Tenure, WriteId, get_execution, identify
@@ -40,7 +44,13 @@ MAX_FORWARDS = 3
 
 PRINCIPAL = "user:client"
 
-#: What clients write: aspect, subject, and the required autonomy.
+#: In a fleet that stamps: the share of requests that edit single fields, and the number of resources that they edit.
+FIELD_EDITS, EDITED_RESOURCES = 0.55, 2
+
+#: The share of those edits that are made under autonomy even if there is no partition.
+CUT_OFF = 0.6
+
+#: What clients replace as a whole: aspect, subject, and the required autonomy.
 TARGETS: tuple[tuple[str, str, AutonomyPermission], ...] = (
     ("policy", "policies/p0", AutonomyPermission.POLICIES),
     ("desired_state", "nodes/n0", AutonomyPermission.VERSIONS),
@@ -58,7 +68,10 @@ class Request:
     subject: str
     aspect: Aspect
     permission: AutonomyPermission
-    body: Any
+    #: Returns the value to write, given the current one.
+    edit: Callable[[Any], Any]
+    #: Whether its controller takes the master-of-record for unreachable, as it does until a new session is set up.
+    is_cut_off: bool = False
     tries: int = 0
     answered: bool = False
 
@@ -74,15 +87,33 @@ class Clients:
         self._world = fleet.world
         self._count = 0
         self._domains = [controller.domain for controller in fleet.contested]
+        self._resources = Random(f"resources {fleet.world.seed}").sample(RESOURCES, EDITED_RESOURCES)
 
     def ask(self) -> None:
         """Sends a client's write to a random controller."""
         world = self._world
         domain = world.rng.choice(self._domains)
+        if self._fleet.root.build is not None and world.happens(FIELD_EDITS):
+            self._edit_fields(domain)
+            return
         aspect, subject, permission = world.rng.choice(TARGETS)
         self._count += 1
-        request = Request(f"r{self._count}", domain, subject, ASPECTS[aspect], permission, self._body(ASPECTS[aspect]))
+        body = self._body(ASPECTS[aspect])
+        request = Request(f"r{self._count}", domain, subject, ASPECTS[aspect], permission, lambda _: body)
         self._send(request, self._pick_controller(domain))
+
+    def _edit_fields(self, domain: str) -> None:
+        """Edits one resource at the domain's controller and at an ancestor, which is concurrent during a partition."""
+        rng, own = self._world.rng, self._fleet.controller_of_domain[domain]
+        aspect, subject, permission, edits = rng.choice(self._resources)
+        for controller in (own, rng.choice(self._ancestors(own))):
+            self._count += 1
+            self._fleet.history.figures.field_edits += 1
+            # A request that is executed twice makes the same choices.
+            edit = partial(apply_edit, rng.choice(edits), rng.random())
+            request = Request(f"r{self._count}", domain, subject.format(domain), aspect, permission, edit)
+            request.is_cut_off = self._world.happens(CUT_OFF)
+            self._send(request, controller)
 
     def change_strategy(self) -> None:
         """Sets a domain's conflict strategy at a random controller."""
@@ -91,7 +122,8 @@ class Clients:
         domain = controller.domain
         spec = domain_pb2.DomainSpec(parent=controller.parent_domain, conflict_strategy=rng.choice(STRATEGIES))
         self._count += 1
-        request = Request(f"r{self._count}", domain, f"domains/{domain}", DOMAIN_SPEC, AutonomyPermission.OPERATE, spec)
+        subject = f"domains/{domain}"
+        request = Request(f"r{self._count}", domain, subject, DOMAIN_SPEC, AutonomyPermission.OPERATE, lambda _: spec)
         self._send(request, self._pick_controller(domain))
 
     def report(self, controller: Controller | None = None, node: str = "nodes/n0") -> None:
@@ -252,6 +284,7 @@ class Clients:
             controller.domain,
             request.domain,
             link_up=record is not None
+            and not request.is_cut_off
             and record.master_of_record not in beyond_reach
             and self._is_up(controller, record.master_of_record),
         )
@@ -269,12 +302,15 @@ class Clients:
         if request.request_id in replica.state.executed:
             raise InvariantViolated("I9", f"{replica.name} executes {request.request_id} again")
         values = self._values(proposal, request)
+        if request.aspect == "role_binding" and not exists(proposal, request.domain, request.subject):
+            created = records_pb2.Existence(exists=True)
+            proposal.write(request.domain, request.subject, EXISTENCE, created, principal=PRINCIPAL)
         mark = proposal.mark()
         write = proposal.write(
             request.domain,
             request.subject,
             request.aspect,
-            request.body,
+            request.edit(request.aspect.read(proposal, request.domain, request.subject) or request.aspect.message()),
             principal=PRINCIPAL,
             request_id=request.request_id,
             unconfirmed=unconfirmed,

@@ -14,6 +14,7 @@ from functools import partial
 from random import Random
 
 from controller.fleet.recovery import may_lack_own_events, require_not_recovering
+from controller.fleet.skew.builds import record_joined_build
 from controller.replica.children import build_awaiting_declaration, build_child_declaration
 from controller.replica.declared_children import choose_level, is_declared_child, write_attachment
 from federation.errors import AlreadyExists
@@ -200,6 +201,8 @@ class DeclaredDomains:
             self.rejected.add(child)
             self._submit_to_masters(child, parent, partial(retire, domain=domain))
             return
+        if child.build is not None:
+            record_joined_build(proposal, domain, child.build, principal=PRINCIPAL)
         self._world.trace(f"{child.name} joins at {state.controller}")
         self._figures.declared_joins += 1
         self._figures.joins_after_restore += self._count_parent_restores(child) > self._restores_at_declaration[child]

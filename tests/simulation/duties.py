@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from controller.fleet.assignment.membership import repeat_lost_arrival
 from controller.fleet.recovery import may_lack_own_events
+from controller.fleet.skew.builds import is_unpublished, publish_build, record_joined_build
 from federation.events.aspects import CONFLICT
 from federation.events.identifiers import Aspect
 from federation.state.applied import AppliedCommit
@@ -59,6 +60,7 @@ def perform(replica: Replica, applied: AppliedCommit | None) -> None:
         me = replica.controller.name
         if find_pending_releases(state, me) or find_pending_completions(state, me):
             replica.submit(write_transfers, _ignore)
+    publish_own_build(replica)
     if find_pending_timestamp_caps(state, replica.controller.domain):
         replica.submit(lambda proposal: write_caps(proposal, _latest_ms(replica)), _ignore)
     if state.reappend_queue.masked_writes:
@@ -89,6 +91,13 @@ def perform(replica: Replica, applied: AppliedCommit | None) -> None:
     if find_late_writes(state, state.controller, MOVED_NODE):
         replica.submit(_copy_late_writes, _ignore)
     replica.controller.fleet.reconcile(replica, applied)
+
+
+def publish_own_build(replica: Replica) -> None:
+    """Publishes the controller's build, unless it is up to date."""
+    controller = replica.controller
+    if controller.build is not None and is_unpublished(replica.state, controller.domain, controller.build):
+        replica.submit(lambda proposal: publish_build(proposal, controller.build), _ignore)
 
 
 def _find_key_to_retire(replica: Replica) -> str:
@@ -181,6 +190,8 @@ def write_declaration(proposal: Proposal, child: Controller) -> None:
         table.get_term(child.parent_domain),
         proposal.wall_ms,
     )
+    if child.build is not None:
+        record_joined_build(proposal, child.domain, child.build, principal=principal)
 
 
 def write_transfers(proposal: Proposal) -> None:

@@ -18,6 +18,7 @@ from federation.writes.proposal import BuiltCommit, Proposal
 from federation.writes.signing_blocked import check_signing_key
 from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.v1 import authority_pb2, child_limit_pb2, domain_pb2
+from souverix.v1.build_pb2 import Build
 from tests.simulation import duties
 from tests.simulation.backups import Backups
 from tests.simulation.bundles import Courier, MemoryLedger
@@ -82,6 +83,8 @@ class Controller:
         self.signers = [signer_of(self.name)]
         #: The index of the oldest key that it still has. A new key replaces the earlier ones once it is in use.
         self.oldest_signer = 0
+        #: The release that it runs. None: it publishes no build, so no write that it receives is stamped.
+        self.build: Build | None = None
         self.ledger = MemoryLedger()
         #: Carries bundles to and from its parent. None if the link is a network connection.
         self.courier: Courier | None = None
@@ -402,6 +405,7 @@ class Fleet:
         """Replaces a moved controller with its successor, which has the same key and an empty log."""
         successor = Controller(self, len(self.controllers), parent.number, name)
         successor.signers, successor.predecessor = [source.signer_for(state)], source.name
+        successor.build = source.build
         self.controllers.append(successor)
         self.parents.append(parent.number)
         self.contested.append(successor)

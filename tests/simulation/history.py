@@ -15,6 +15,7 @@ from federation.state.state import FederationState
 from federation.writes.proposal import BuiltCommit
 from souverix.internal.v1 import event_pb2
 from tests.simulation.digests import SeenDigests
+from tests.simulation.fields.ledger import FieldLedger
 from tests.simulation.theft.record import TheftRecord
 from tests.simulation.world import InvariantViolated
 
@@ -69,6 +70,11 @@ class Statistics:
 
     events: int = 0
     conflicts: int = 0
+    #: Clients' edits of single fields, and the conflict records of automatic merges and of overruled fields.
+    field_edits: int = 0
+    merges: int = 0
+    field_conflicts: int = 0
+    merge_revisions: int = 0
     crashes: int = 0
     partitions: int = 0
     writes: int = 0
@@ -122,6 +128,7 @@ class History:
 
     figures: Statistics = field(default_factory=Statistics)
     digests: SeenDigests = field(default_factory=SeenDigests)
+    fields: FieldLedger = field(default_factory=FieldLedger)
     theft: TheftRecord = field(default_factory=TheftRecord)
     writes: dict[Place, Write] = field(default_factory=dict)
     by_key: defaultdict[Key, list[Write]] = field(default_factory=lambda: defaultdict(list))
@@ -231,6 +238,9 @@ class History:
             self.faults.add("move")
         elif write.aspect == "name_collision":
             self.faults.add("collision")
+        elif write.aspect == "conflict":
+            self.figures.merges += write.body().merged
+            self.figures.field_conflicts += bool(write.body().fields)
         if write.request_id and write.aspect.contested:
             self.figures.writes += 1
             self.executions[write.request_id].add(get_execution(write))

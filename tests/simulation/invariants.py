@@ -10,7 +10,8 @@ from federation.events.causality import covers
 from federation.events.clock import MAX_AHEAD_MS, ms_to_hlc
 from federation.events.codec import Term, Write
 from federation.events.identifiers import Aspect, Dot, Key, Lane, Origin, StreamId
-from federation.fields.values import conflicting_writes
+from federation.events.merge import pick_winner
+from federation.fields.values import closes_conflict, conflicting_writes, find_merged_writes
 from federation.rules.restrictions import decision_stream
 from federation.state.deletions import VALUE_ASPECTS
 from federation.state.name_collisions import is_blocked_by_collision
@@ -28,7 +29,7 @@ from tests.simulation.world import InvariantViolated
 #: The maximum skew between correct clocks.
 HONEST_SKEW_MS = 3_000
 
-#: What a controller knows of a domain: key -> (concurrent values, the winner, its effective timestamp).
+#: What a controller knows of a domain: key -> (concurrent values, the winner's ID, the merged value, its timestamp).
 View = dict[str, dict[Key, tuple[Any, ...]]]
 
 #: The events of a log that no repair has dropped.
@@ -229,11 +230,7 @@ def _view(state: FederationState) -> View:
         winner = state.winner(key)
         assert winner is not None
         effective = state.timestamp_caps.effective_hlc(key.domain, key.aspect.lane, winner)
-        if len(siblings) == 1:
-            view[key.domain][key] = (siblings[0].raw, winner.dot, effective)
-        else:
-            dots = tuple(sorted((s.dot, s.raw) for s in siblings))
-            view[key.domain][key] = (dots, winner.dot, effective)
+        view[key.domain][key] = (sorted((s.dot, s.raw) for s in siblings), winner.dot, winner.raw, effective)
     return view
 
 
@@ -284,7 +281,7 @@ def _maximal(writes: Iterable[Write]) -> set[tuple[Origin, int]]:
 def _check_merge(fleet: Fleet, states: dict[str, FederationState], stored: Stored) -> None:
     """I2: a value that no other writer had seen still exists.
 
-    Losing and resolved values are in one of the master-of-record's conflict records.
+    Losing, merged and resolved values are in one of the master-of-record's conflict records.
     """
     root = states[fleet.root.name]
     pairs: defaultdict[Key, list[tuple[Dot, ...]]] = defaultdict(list)
@@ -303,10 +300,11 @@ def _check_merge(fleet: Fleet, states: dict[str, FederationState], stored: Store
         # A retired domain has no master-of-record.
         if not key.aspect.contested or key.domain not in root.authority.records:
             continue
-        rivals = conflicting_writes(key, root.siblings(key), root.rank)
+        siblings = root.siblings(key)
+        rivals = conflicting_writes(key, siblings, root.rank) or find_merged_writes(key, siblings, root.rank)
         if rivals:
             pairs[key].append(tuple(r.dot for r in rivals))
-        pairs[key].extend(w.resolves for w in writes if w.resolves)
+        pairs[key].extend(w.resolves for w in writes if w.resolves and not _follows_outdated_merge(w, writes))
     for key, groups in pairs.items():
         record = root.authority.records[key.domain]
         master = states[record.master_of_record]
@@ -318,6 +316,19 @@ def _check_merge(fleet: Fleet, states: dict[str, FederationState], stored: Store
             fleet.history.figures.conflicts += 1
             if not any(_values(group, request_of) <= listed for listed in recorded):
                 _fail("I2", f"the conflict of {group} on {key} is not recorded at {master.controller}")
+
+
+def _follows_outdated_merge(write: Write, writes: Iterable[Write]) -> bool:
+    """Returns whether a write follows an automatic merge, one of whose values a concurrent write has replaced too.
+
+    The master-of-record may never have had these values together. It then records the merge of their successors.
+    """
+    return not closes_conflict(write) and any(
+        covers(other.context, dot)
+        for other in writes
+        if not (other is write or covers(other.context, write.dot))
+        for dot in write.resolves
+    )
 
 
 def _check_deletions(fleet: Fleet, root: FederationState) -> None:
@@ -370,8 +381,7 @@ def _check_terms(fleet: Fleet, states: dict[str, FederationState]) -> None:
         record = root.authority.get_record(key.domain)
         if record is None or forked.intersection(root.authority.get_path(key.domain) or ()):
             continue
-        winner = root.winner(key)
-        assert winner is not None
+        winner = pick_winner(key, siblings, root.rank)
         won = tenures.get(get_execution(winner))
         ranked = [other_write for other_write in siblings if root.authority.is_term_known(key.domain, other_write.term)]
         if ranked and winner not in ranked:

@@ -1,4 +1,4 @@
-"""Checks invariants I4, I5, I9 and I45 whenever an event takes effect."""
+"""Checks invariants I4, I5, I9, I45 and I46 whenever an event takes effect."""
 
 from collections.abc import Iterable, Iterator
 
@@ -11,6 +11,7 @@ from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from federation.writes.transfers import authority_key
 from souverix.internal.v1 import event_pb2
+from tests.simulation.fields.checks import check_commit
 from tests.simulation.history import SHARED_IDS, History
 from tests.simulation.theft.record import TheftObserver
 from tests.simulation.world import InvariantViolated
@@ -52,9 +53,10 @@ class ObservedState(FederationState):
         commit: event_pb2.Commit,
         prepared_batches: dict[tuple[StreamId, int], ReceivedBatch] | None = None,
     ) -> AppliedCommit:
-        """Applies a commit, and checks the resulting digests."""
+        """Applies a commit, and checks the resulting digests and values."""
         applied = super().apply(offset, commit, prepared_batches)
         self._history.digests.check_commit(self, applied, self._removed)
+        check_commit(self._history.fields, self, applied)
         for domain in sorted(self._joined) if applied.authority_changed else ():
             if (record := self.authority.get_record(domain)) is not None and record.awaits_controller:
                 raise InvariantViolated("I45", f"{self.controller} has the join of {domain}, but still waits for it")

@@ -3,6 +3,7 @@
 Each bug patches one part of the product or the simulation in this process, and names the invariant that must detect it.
 """
 
+from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
@@ -12,6 +13,7 @@ from unittest.mock import patch
 import controller.fleet.recovery as recovery_module
 import controller.fleet.revisions.history as revision_history
 import controller.pki.storage_cipher as cipher_module
+import federation.fields.join as join_module
 import federation.state.batch_applier as progress_module
 import federation.state.moves as move_records_module
 import federation.state.state as state_module
@@ -60,6 +62,7 @@ from federation.writes.membership_copies import MembershipCopies
 from federation.writes.proposal import Proposal
 from federation.writes.receive import ReceiveResult
 from tests.simulation import clients as clients_module
+from tests.simulation.fields import planted as field_bugs
 from tests.simulation.replica import Decision, Replica
 from tests.simulation.rollouts import planted as rollout_bugs
 from tests.simulation.rollouts import users as users_module
@@ -398,6 +401,10 @@ PLANTED: dict[str, PlantedBug] = {
     "pruned-batches-unverified": PlantedBug("I41", verification_module, "matches_signature", _trust_pruned_batches),
     "forged-epoch-wins": PlantedBug("I42", placement_module, "_iter_epochs", _always(())),
     "joins-outranked": PlantedBug("I45", FederationState, "rank", _rank_joins_by_term),
+    "whole-value-wins": PlantedBug("I46", state_module, "read_value", field_bugs.pick_whole_value),
+    "replaced-changes-return": PlantedBug("I46", join_module, "_find_survivors", field_bugs.keep_replaced_changes),
+    "protections-ranked": PlantedBug("I46", join_module, "find_protection", _always(None)),
+    "one-side-delivered": PlantedBug("I46", revision_history, "find_sidelined", _always(set())),
     "never-resent": PlantedBug("I15", Outbox, "reposition", _always(None)),
     "never-judged-again": PlantedBug("I15", BatchApplier, "advance", _leave_blocked),
 }
@@ -408,5 +415,7 @@ def plant_bug(name: str) -> Iterator[PlantedBug]:
     """Activates a bug and its companion for the duration of the block."""
     bug = (PLANTED | _COMPANION_BUGS)[name]
     replaced = patch.object(bug.owner, bug.name, bug.replacement(getattr(bug.owner, bug.name)))
-    with plant_bug(bug.beside) if bug.beside else nullcontext(), replaced:
+    # Other runs of the same seed have the same writes, and must not share their cached merges.
+    own_cache = patch.object(join_module, "_cache", OrderedDict())
+    with plant_bug(bug.beside) if bug.beside else nullcontext(), replaced, own_cache:
         yield bug

@@ -8,6 +8,7 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from controller.fleet.skew.stamping import StampingCheck
 from federation.errors import FederationError, PeerError
 from federation.events.chain import EPOCH_NONCE_BYTES
 from federation.events.clock import HybridClock
@@ -23,6 +24,7 @@ from federation.writes.repair import reappend
 from souverix.internal.v1 import event_pb2
 from tests.simulation import duties
 from tests.simulation.endpoint import Endpoint
+from tests.simulation.fields.observed_proposal import ObservedProposal
 from tests.simulation.history import SHARED_IDS, Place
 from tests.simulation.keys import ROOT, VERIFIER
 from tests.simulation.observed_state import ObservedState
@@ -325,7 +327,11 @@ class Replica:
         controller = self.controller
         signer = controller.signer_for(self.state)
         controller.oldest_signer = controller.signers.index(signer)
-        return Proposal(self.state, self.identity, self.clock, signer, controller.wall_ms(), self.parent_ms())
+        return ObservedProposal(
+            controller.fleet.history.fields,
+            *(self.state, self.identity, self.clock, signer, controller.wall_ms(), self.parent_ms()),
+            StampingCheck(self.state, controller.domain, lambda: controller.build),
+        )
 
     def parent_ms(self) -> int | None:
         """Returns the parent's reported time, if the parent is connected.

@@ -8,6 +8,7 @@ from tests.simulation import invariants
 from tests.simulation.attention import follow_attention_items
 from tests.simulation.clients import Clients
 from tests.simulation.declared_domains import choose_declared_domains
+from tests.simulation.fields.builds import choose_builds
 from tests.simulation.fleet import TICK_MS, Fleet
 from tests.simulation.history import Statistics
 from tests.simulation.mix import FAULTY_MS, Mix, draw_kinds
@@ -57,6 +58,7 @@ def simulate_fleet(
     """
     world = World(seed, verbose=verbose)
     fleet = Fleet(world, world.rng.choice(ROLLOUT_TREES) if with_rollouts else parents)
+    choose_builds(fleet)
     if not (with_rollouts or fleet.rollout_terms.is_on):
         choose_declared_domains(fleet, fleet.controllers[1:])
     gc.disable()

@@ -16,7 +16,13 @@ FLEETS = 10
 DECLARED_SHARE = "tests.simulation.declared_domains.WITH_DECLARED_DOMAINS"
 
 #: The invariants that this simulation checks. Other tests check the rest.
-INVARIANTS = {f"I{number}" for number in (*range(1, 8), *range(9, 13), *range(15, 46))}
+INVARIANTS = {f"I{number}" for number in (*range(1, 8), *range(9, 13), *range(15, 47))}
+
+
+@pytest.fixture
+def without_builds(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keeps the history of a seed that was found before controllers published builds, and so stamped writes."""
+    monkeypatch.setattr("tests.simulation.fields.builds.WITH_BUILDS", 0.0)
 
 
 @pytest.mark.parametrize(
@@ -44,6 +50,7 @@ def test_invariants_hold_for_combined_faults_at_three_levels(kinds: str, monkeyp
 
 
 @pytest.mark.parametrize(("scenario", "first_seed"), [("faults", 0), ("disasters", 0), ("theft", 17)])
+@pytest.mark.usefixtures("without_builds")
 def test_domains_are_declared_first_around_partitions_and_restores(
     scenario: str, first_seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -75,21 +82,25 @@ def test_large_campaign_must_combine_every_pair_of_fault_kinds() -> None:
 
 
 @pytest.mark.parametrize("seed", [242924, 313450, 315992, 980125])
+@pytest.mark.usefixtures("without_builds")
 def test_invariants_hold_for_regression_fleets(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     # These seeds reproduce their histories only without declared domains.
     monkeypatch.setattr(DECLARED_SHARE, 0.0)
     simulate(seed)
 
 
+@pytest.mark.usefixtures("without_builds")
 def test_a_node_receives_its_held_components_when_a_backlog_hold_ends() -> None:
     simulate(541)
 
 
+@pytest.mark.usefixtures("without_builds")
 def test_an_operator_discards_a_forgery_that_names_a_key_whose_grant_was_lost() -> None:
     assert simulate_fleet(434).history.unverifiable_forgeries
 
 
 @pytest.mark.parametrize("seed", [1181, 1194, 900004])
+@pytest.mark.usefixtures("without_builds")
 def test_invariants_hold_for_regression_disasters(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     # These seeds reproduce their histories only with this limit.
     monkeypatch.setattr("tests.simulation.disasters.fleet.MAX_CHILD_EVENTS", 60)
@@ -105,6 +116,7 @@ def test_invariants_hold_for_regression_disasters(seed: int, monkeypatch: pytest
         pytest.param(323, id="a grant becomes valid when another zone returns the lost key that signed it"),
     ],
 )
+@pytest.mark.usefixtures("without_builds")
 def test_invariants_hold_for_regression_restores(seed: int) -> None:
     simulate_disaster(seed)
 
@@ -121,6 +133,7 @@ def test_invariants_hold_for_regression_restores(seed: int) -> None:
         pytest.param(1200855, id="a voided key signs a zone's next key grant"),
     ],
 )
+@pytest.mark.usefixtures("without_builds")
 def test_invariants_hold_for_regression_thefts(seed: int) -> None:
     simulate_theft(seed)
 
@@ -134,10 +147,12 @@ def test_invariants_hold_for_regression_thefts(seed: int) -> None:
         pytest.param(960136, id="a held component is pinned to a version that it does not run"),
     ],
 )
+@pytest.mark.usefixtures("without_builds")
 def test_invariants_hold_for_regression_rollouts(seed: int) -> None:
     simulate_rollouts(seed)
 
 
+@pytest.mark.usefixtures("without_builds")
 def test_rollouts_do_not_wait_for_a_domain_that_a_name_collision_has_orphaned() -> None:
     simulate_rollouts(2041)
 

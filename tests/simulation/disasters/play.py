@@ -14,6 +14,7 @@ from tests.simulation.declared_domains import PARTITIONED, choose_declared_domai
 from tests.simulation.disasters.administrator import Administrator, positions_of
 from tests.simulation.disasters.checks import Checks
 from tests.simulation.disasters.fleet import DisasterFleet
+from tests.simulation.fields.builds import choose_builds
 from tests.simulation.fleet import Controller, leader_of
 from tests.simulation.history import Statistics
 from tests.simulation.mix import Mix, draw_kinds
@@ -44,6 +45,7 @@ TWICE = 0.3
 def simulate_disaster(seed: int, *, verbose: bool = False) -> Statistics:
     """Simulates the disaster of one seed, and returns its statistics. Raises `InvariantViolated`."""
     fleet = DisasterFleet(World(seed, verbose=verbose))
+    choose_builds(fleet)
     choose_declared_domains(fleet, fleet.zones)
     gc.disable()
     try:

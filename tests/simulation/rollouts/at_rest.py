@@ -121,7 +121,7 @@ class AtRest:
             return False  # At rest, every edit without a rollout has reached the online nodes.
         policy, status = next(e for e in self.export if e.name == delay.policy), self.statuses[delay.policy]
         if delay.reason == drift_pb2.DELAY_REASON_APPROVAL:
-            return not rollouts.edits[policy][delay.revision].is_approved
+            return not rollouts.edits[policy][delay.revision].may_run
         if status.awaits_approval:
             return True  # The status describes a later revision than the delay.
         if delay.reason == drift_pb2.DELAY_REASON_PAUSED:

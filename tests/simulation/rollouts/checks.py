@@ -15,7 +15,8 @@ from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.assignment.states import BROKEN_PHASES, IN_PROGRESS
 from controller.fleet.assignment.states import StepPhase as StepState
 from controller.fleet.configuration_drift import compute_configuration_hash
-from controller.fleet.revisions.history import Revision, parse_generation, read_policy_history
+from controller.fleet.revisions.decisions import parse_generation
+from controller.fleet.revisions.history import Revision, read_policy_history
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.state_view import committed_state, exists, get_authority_table
 from federation.events.aspects import NODE_ASSIGNMENT
@@ -94,6 +95,7 @@ class Checks:
         yield
         if (stop := decision.update and decision.update.stop) and stop.abort and not domain_rollout.is_job:
             rollouts.causes.note_rollback(domain_rollout.name, "the failure")
+            rollouts.kept_changes.note_abort(domain_rollout.name)
         self._check_record(
             proposal.state,
             decision.rollout,
@@ -314,6 +316,7 @@ class Checks:
         interrupted = [other for other in others if any(component.name in names for component in other.components)]
         for other in interrupted:
             rollouts.causes.note_rollback(other.source, f"the interruption by {step.id}")
+            rollouts.kept_changes.allow_rollback(rollouts.nodes[new.subject.removeprefix("nodes/")])
         return {
             other.source
             for other in interrupted
@@ -415,10 +418,10 @@ class Checks:
         declaration = rollouts.declaration(state, node.domain, node)
         assigned_node = Assignments(state, node.domain).read_node(node.subject)
         self._check_soak_delivery(assigned_node, node, delivered)
-        pins = rollouts.pins(assigned_node)
+        node.delivered_pins = pins = rollouts.pins(assigned_node)
         for policy, revision in pins.items():
             edit = rollouts.edits[policy][revision]
-            require(edit.is_approved, "I29", f"{node.name} gets {policy.name} {revision} without approval")
+            require(edit.may_run, "I29", f"{node.name} gets {policy.name} {revision} without approval")
         assigned = declaration.merge(rollouts.specs(pins))
         for name, part in sorted(delivered.components.items()):
             component, values = node.components[name], values_of(part.target_version, part.document, part.updater)

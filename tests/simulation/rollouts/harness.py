@@ -24,6 +24,7 @@ from tests.simulation.rollouts.causes import NodeCauses
 from tests.simulation.rollouts.checks import Checks
 from tests.simulation.rollouts.groups import Groups
 from tests.simulation.rollouts.holds import check_hold
+from tests.simulation.rollouts.kept_changes import KeptChanges
 from tests.simulation.rollouts.leaders import Leader
 from tests.simulation.rollouts.model import ROOT, Change, Declaration, Edit, Policy, Spec
 from tests.simulation.rollouts.nodes import Node
@@ -66,6 +67,7 @@ class Rollouts:
         self.last_rest_ms, self.has_recent_faults = 0, True
         self.checks, self.budgets, self.users = Checks(self), Budgets(self), Users(self)
         self.waves, self.groups, self.causes = Waves(self), Groups(self), NodeCauses(self)
+        self.kept_changes = KeptChanges(self)
         #: When the windows that users have declared open, and when their freezes end.
         self.restriction_ends_ms: set[int] = set()
         self._timers = 0
@@ -195,6 +197,7 @@ class Rollouts:
             if self._world.happens(probability):
                 self._world.trace(f"an administrator lifts the hold of {node.name}")
                 self.causes.note_reassignment(node, "the lifted hold")
+                self.kept_changes.allow_rollback(node)
                 replica.submit(partial(_lift_hold, domain=node.domain, subject=node.subject), lambda *_: None)
                 has_lifted = True
         return has_lifted

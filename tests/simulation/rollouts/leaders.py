@@ -26,6 +26,7 @@ from controller.fleet.assignment.restore_review import (
 from controller.fleet.assignment.tracking import StepProgress, advance_steps
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import get_delivery_key
+from controller.fleet.revisions.merges import is_merge_due, write_merge
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.state_view import StateView
 from controller.fleet.twin.node import find_node
@@ -53,6 +54,7 @@ from federation.writes.placement import (
 )
 from federation.writes.proposal import Proposal
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
+from tests.simulation.rollouts.model import Policy
 from tests.simulation.rollouts.nodes import Node
 
 if TYPE_CHECKING:
@@ -95,6 +97,7 @@ class Leader:
         self._unreachable: set[str] = set()
         self._pending_writes, self._is_scheduled = 0, False
         self.queue([*self._engine.domain_rollouts(), *rollouts.nodes.values()])
+        self._merge_policies()
         self.tick()
 
     @property
@@ -136,6 +139,8 @@ class Leader:
             # As in `DriftCorrector`. The commit that ends a hold need not change any key that affects the nodes.
             self.queue(self._held_nodes)
             self._held_nodes.clear()
+        if applied.authority_changed or applied.holds_changed or applied.non_node_keys():
+            self._merge_policies()
         affects_all = applied.authority_changed or applied.select_keys(DOMAIN_SPEC)
         self._rollouts.waves.note_nodes(nodes if affects_all else names)
 
@@ -203,6 +208,18 @@ class Leader:
 
         self._pending_writes += 1
         self._replica.submit(write, done)
+
+    # Merge revisions.
+
+    def _merge_policies(self) -> None:
+        for policy in self._rollouts.edits:
+            if is_merge_due(self._state, *policy):
+                self._replica.submit(partial(self._write_merge, policy=policy), lambda *_: None)
+
+    def _write_merge(self, proposal: Proposal, policy: Policy) -> None:
+        if is_merge_due(proposal, *policy):
+            with self._rollouts.users.recording(proposal, policy):
+                write_merge(proposal, *policy)
 
     # Runs.
 

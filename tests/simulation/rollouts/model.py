@@ -10,6 +10,7 @@ from google.protobuf.struct_pb2 import Struct
 from controller.fleet.state_view import StateView, exists, get_authority_table
 from federation.events.aspects import DESIRED_STATE, DOMAIN_SPEC, NODE_SPEC, POLICY
 from souverix.v1 import authority_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
+from tests.simulation.fields.ledger import FieldEdit
 
 ROOT = "d0"
 COMPONENTS = ("db", "sip")
@@ -78,6 +79,10 @@ class Edit:
     last_rest_ms: int
     #: Whether the revision was approved, or its domain required no approval when the revision was written.
     is_approved: bool
+    #: The writes to the policy that the revision's author had seen, including its own.
+    writes: frozenset[FieldEdit]
+    #: The revisions that a merge revision was built from.
+    parents: Sequence[Edit]
     #: The node ID and step ID of each update to this revision.
     steps: set[tuple[str, str]] = field(default_factory=set)
     #: The tags that each of those nodes had when its update started.
@@ -89,6 +94,11 @@ class Edit:
     #: The change that each step outside a site had to test. If its zone later becomes a site, the site's own change is
     #: the whole spec, because no revision has passed the site's waves.
     tested_changes: dict[tuple[str, str], Change] = field(default_factory=dict)
+
+    @property
+    def may_run(self) -> bool:
+        """Whether the revision is approved, or merges revisions that all are."""
+        return self.is_approved or (len(self.parents) > 1 and all(parent.may_run for parent in self.parents))
 
 
 class Change(NamedTuple):

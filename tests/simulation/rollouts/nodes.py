@@ -19,6 +19,7 @@ from tests.simulation.rollouts.model import (
     JOB_COMPONENT,
     UPDATER,
     VERSION,
+    Policy,
     Spec,
     Values,
     component_spec,
@@ -87,6 +88,8 @@ class Update(NamedTuple):
     soak_ms: int
     #: Whether every changed value is unbudgeted. The update then needs no slot, even with a step's terms.
     is_unbudgeted: bool
+    #: The revisions from which the targets were built.
+    pins: dict[Policy, str]
 
     @property
     def policy(self) -> str:
@@ -113,6 +116,8 @@ class Node:
         self.soaked: dict[str, list[Spec]] = {}
         #: The steps that the last delivery belongs to. Its terms name only the newest.
         self.open_steps: list[Step] = []
+        #: The revisions from which the last delivery was built.
+        self.delivered_pins: dict[Policy, str] = {}
         #: The values of the last delivery that need no slot. See `Rollouts.find_unbudgeted_values`.
         self.unbudgeted_values: Spec = {}
         #: Whether each command succeeded, by ID.
@@ -273,7 +278,9 @@ class Node:
             targets = {n: e for n, e in targets.items() if not self.components[n].would_repeat_failure(parts[n], step)}
             if targets:
                 soak_ms = terms.soak_time.ToMilliseconds()
-                self._start(Update(dict(parts), targets, step, soak_ms, self._is_unbudgeted(targets)))
+                self._start(
+                    Update(dict(parts), targets, step, soak_ms, self._is_unbudgeted(targets), self.delivered_pins)
+                )
                 return
 
     def _is_unbudgeted(self, targets: Spec) -> bool:
@@ -323,6 +330,7 @@ class Node:
         crashed = _components_with(update, CRASHES)
         for name in crashed or update.targets:
             component = self.components[name]
+            self._rollouts.kept_changes.check_update(self, name, update.targets[name], update.pins)
             if component.is_down != bool(crashed):
                 component.broken_by = update.policy if crashed else ""
             component.values, component.is_down = update.targets[name], bool(crashed)

@@ -2,8 +2,8 @@
 
 Users first work during the fleet's faults, and then during long partitions. In some fleets, a rollout then meets closed
 windows, freezes and returning nodes. Finally users fix all bad releases, and make changes that must not restart
-anything. Some fleets have redundancy groups throughout. Some end with air-gapped sites, or with a controller that loses
-finished releases.
+anything. Some fleets have redundancy groups throughout. Some end with concurrent edits, with air-gapped sites, or with
+a controller that loses finished releases.
 """
 
 from collections import Counter
@@ -20,6 +20,7 @@ from tests.simulation.rollouts.air_gaps import AirGaps
 from tests.simulation.rollouts.at_rest import AtRest
 from tests.simulation.rollouts.checks import require
 from tests.simulation.rollouts.harness import Rollouts
+from tests.simulation.rollouts.merges import Merges
 from tests.simulation.rollouts.model import (
     APPLICATION,
     BAD_VALUES,
@@ -64,6 +65,9 @@ WITH_LOST_RELEASES = 0.3
 
 #: The share of fleets in which a change interrupts or overtakes a soak.
 WITH_INTERRUPTED_SOAK = 0.5
+
+#: Among the fleets that stamp their writes, the share in which both sides of a partition edit a policy.
+WITH_MERGES = 0.5
 
 #: After how many minutes a new window opens or a new freeze ends. The fleet comes to rest long before.
 RESTRICTION_MINUTES = (10, 10, 20)
@@ -135,6 +139,9 @@ class RandomHistory:
             self._overlap_changes_of_a_pair()
         if Random(f"soaks {self._world.seed}").random() < WITH_INTERRUPTED_SOAK:
             Soaks(self._rollouts).run()
+            self._repair().check_finished()
+        if self._fleet.root.build is not None and Random(f"merges {self._world.seed}").random() < WITH_MERGES:
+            Merges(self._rollouts).run(FIXED)
             self._repair().check_finished()
         if Random(f"air gaps {self._world.seed}").random() < WITH_AIR_GAPS:
             AirGaps(self._rollouts).run(FIXED)

@@ -20,7 +20,8 @@ from controller.fleet.twin.node import find_node
 from controller.replica.node_rules import draft_node
 from controller.replica.writes import WriteContext
 from federation.errors import NotFound, WrongState
-from federation.events.aspects import ARTIFACT, AUTHORITY, DESIRED_STATE, DOMAIN_SPEC, EXISTENCE, JOB, NODE_SPEC
+from federation.events.aspects import ARTIFACT, AUTHORITY, DESIRED_STATE, DOMAIN_SPEC, EXISTENCE, JOB, NODE_SPEC, POLICY
+from federation.events.identifiers import Key
 from federation.rules.authority import WriteRoute
 from federation.writes.proposal import Proposal
 from souverix.client.rollouts import prune_blockers
@@ -166,6 +167,7 @@ class Users:
                 self._world.trace(f"{action} {policy.name} {revision} in {domain}")
                 if action == "abort":
                     self._rollouts.causes.note_rollback(policy.name, f"{domain}'s abort")
+                    self._rollouts.kept_changes.note_abort(policy.name)
 
         self._submit(domain, write)
 
@@ -274,7 +276,7 @@ class Users:
             history = read_policy_history(proposal, *policy)
             if action == "approve" and not history.awaits_approval:
                 return
-            with suppress(WrongState, NotFound), self._recording(proposal, policy):
+            with suppress(WrongState, NotFound), self.recording(proposal, policy):
                 revision = draft_policy_action(proposal, context.write, history, request, user, proposal.wall_ms)
                 self._world.trace(f"{action} {policy.name} {revision}")
                 if action == "undo":
@@ -283,6 +285,7 @@ class Users:
                     self._rollouts.edits[policy][revision].is_approved = True
                 elif action == "abort":
                     self._rollouts.causes.note_rollback(policy.name, "the abort")
+                    self._rollouts.kept_changes.note_abort(policy.name)
 
         self._submit(policy.owner, write)
 
@@ -302,11 +305,11 @@ class Users:
     def _write_policy(self, context: WriteContext, policy: Policy, spec: policy_pb2.PolicySpec | None) -> None:
         self.to_prune.discard(policy)
         if spec is not None or policy.read(context.proposal) is not None:
-            with self._recording(context.proposal, policy):
+            with self.recording(context.proposal, policy):
                 write_policy(context.proposal, *policy, spec, principal=AUTHOR, unconfirmed=context.unconfirmed)
 
     @contextmanager
-    def _recording(self, proposal: Proposal, policy: Policy) -> Iterator[None]:
+    def recording(self, proposal: Proposal, policy: Policy) -> Iterator[None]:
         """Adds the revision that the block drafts, if any, to the model."""
         yield
         self._rollouts.waves.note_policy(policy)
@@ -318,9 +321,18 @@ class Users:
         if latest is None or latest.id in edits:
             return
         path = proposal.state.authority.get_path(policy.owner) or ()
+        key = Key(policy.owner, policy.subject, POLICY)
+        if latest.is_merge and latest.is_staged and spec is not None and not spec.HasField("strategy"):
+            spec.strategy.CopyFrom(latest.spec.strategy)  # It keeps the strategy of a paused parent.
         edits[latest.id] = Edit(
-            spec, self._world.now_ms, self._rollouts.last_rest_ms, is_approved=self.approval_domains.isdisjoint(path)
+            spec,
+            self._world.now_ms,
+            self._rollouts.last_rest_ms,
+            is_approved=self.approval_domains.isdisjoint(path),
+            writes=self._fleet.history.fields.list_known(key, proposal.siblings(key)),
+            parents=[edits[parent] for parent in latest.parents] if latest.is_merge else [],
         )
+        self._fleet.history.figures.merge_revisions += latest.is_merge
         self._rollouts.causes.note_revision(policy, latest.id, (revision.id for revision in history.revisions))
         self._fleet.history.figures.rollouts += latest.is_staged
         settings = f"{spec.tags} priority={spec.priority} enforced={spec.enforced}" if spec else "deleted"

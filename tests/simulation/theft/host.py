@@ -35,7 +35,7 @@ class StolenHost(Controller):
         self.fleet.history.forgetful.add(self.name)
         disk = self.fleet.backups.take(original)
         self.log.restore(disk.log)
-        self.incarnation = disk.incarnation
+        self.incarnation, self.build = disk.incarnation, original.build
         self.signers = original.signers[disk.signer :]
         #: The stolen key with which it signs.
         self.key = self.signers[0]

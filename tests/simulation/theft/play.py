@@ -28,6 +28,7 @@ from tests.simulation import invariants
 from tests.simulation.attention import PRINCIPAL, follow_attention_items
 from tests.simulation.backups import Backup
 from tests.simulation.declared_domains import choose_declared_domains
+from tests.simulation.fields.builds import choose_builds
 from tests.simulation.fleet import TICK_MS, Controller, Fleet, leader_of
 from tests.simulation.history import Statistics
 from tests.simulation.keys import ROOT, signer_of
@@ -69,6 +70,7 @@ def simulate_theft(seed: int, *, verbose: bool = False) -> Statistics:
     world = World(seed, verbose=verbose)
     parents, victim = world.rng.choice(THEFTS)
     fleet = Fleet(world, parents)
+    choose_builds(fleet)
     choose_declared_domains(fleet, fleet.controllers[1:])
     gc.disable()
     try:
