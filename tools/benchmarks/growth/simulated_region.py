@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterable, Iterator
 from functools import partial
 
+from controller.fleet.skew.builds import get_build_key
 from controller.fleet.twin.hops import Hop, get_link_key
 from controller.pki.signing import Ed25519Signer
 from controller.replica.children import build_child_declaration
@@ -17,6 +18,8 @@ from federation.writes.domains import declare_domain
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import authority_pb2, connectivity_pb2, lifecycle_pb2, node_pb2
+from souverix.v1.build_pb2 import Build
+from souverix.version import FEATURE_LEVEL, VERSION
 from tools.benchmarks.growth.simulated_zone import Record, SimulatedZone, ZoneConfig
 from tools.benchmarks.swarm.nodes import actual_state, create_node_request
 
@@ -107,4 +110,6 @@ class SimulatedRegion(SimulatedZone):
                 "simulated",
             )
             declare_domain(write, declaration, table.get_term(self.domain), proposal.wall_ms)
+            build = Build(version=VERSION, feature_level=FEATURE_LEVEL)
+            write(*get_build_key(declaration.domain), build)
         self._commit(proposal)
