@@ -5,11 +5,12 @@ from typing import Any
 
 import pytest
 
+from controller.features.rollouts import merge_reconciler
 from controller.fleet.revisions.decisions import RolloutId
 from souverix.internal.v1.revisions_pb2 import RolloutDecisionLog
 from souverix.v1.domain_pb2 import TransferAuthorityRequest
 from tests.fleet.divergence import partitioned
-from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.node_config import delivered_config
 from tests.fleet.runtime import Host
 from tests.fleet.sites import Sites
@@ -74,18 +75,20 @@ def test_an_unstaged_merge_restarts_the_daemon_once(sites: Sites) -> None:
     assert "--to-revision" in zone.ctl(f"rollout undo {POLICY} --yes", code=None).err
 
 
-def test_a_merge_has_waves_and_survives_a_failover(fleet: Fleet, zone: Controller) -> None:
+def test_the_next_leader_writes_the_merge_and_it_has_waves(fleet: Fleet, sites: Sites, zone: Controller) -> None:
     nodes = install(fleet, zone, STAGED)
-    with partitioned(fleet, zone):
-        reroute(zone)
-        fleet.advance(seconds=ROLLOUT_TIME_S)
-        change_ttl(fleet.root)
-    assert configs(nodes) == [MERGED, LOCAL]
-    assert "merge of 2-" in zone.ctl(f"rollout status {POLICY}").out
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(merge_reconciler, "is_merge_due", lambda *_: False)  # The leader fails before it merges.
+        with partitioned(fleet, zone):
+            reroute(zone)
+            fleet.advance(seconds=ROLLOUT_TIME_S)
+            change_ttl(fleet.root)
+        assert configs(nodes) == [LOCAL, LOCAL]
 
     zone.restart()
-    fleet.advance(seconds=RECONNECT_TIME_S + ROLLOUT_TIME_S)
-    assert configs(nodes) == [MERGED, MERGED]
+    sites.wait_until(lambda: configs(nodes) == [MERGED, LOCAL])
+    assert "merge of 2-" in zone.ctl(f"rollout status {POLICY}").out
+    sites.wait_until(lambda: configs(nodes) == [MERGED, MERGED])
     assert len(list_revisions(zone)) == 4
 
 
