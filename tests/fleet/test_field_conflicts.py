@@ -93,6 +93,22 @@ def test_a_winner_decides_only_the_contested_fields(fleet: Fleet, zone: Controll
     assert f"{CONFIGURATION}.port" in zone.ctl("describe conflict", conflict).out
 
 
+def test_a_past_list_has_the_merges_and_contested_fields_of_that_time(fleet: Fleet, zone: Controller) -> None:
+    diverge(fleet, zone, "label node n1", "owner=noc", "shelf=3")
+    conflict = diverge(fleet, zone, "label node n1", "site=a", "site=b")
+    zone.ctl("label node n1 rack=1")
+    fleet.advance(seconds=1)
+    request = conflict_pb2.ListConflictsRequest()
+    listed = zone.api.ListConflicts(request).conflicts
+    assert [(record.merged, len(record.fields)) for record in listed] == [(False, 1), (True, 0)]
+    request.as_of_time.GetCurrentTime()
+    fleet.advance(seconds=1)
+
+    zone.ctl("set conflict --winner global-control", conflict)
+
+    assert zone.api.ListConflicts(request).conflicts == listed
+
+
 def test_choosing_the_current_winner_closes_the_conflict(fleet: Fleet, zone: Controller) -> None:
     conflict = diverge(fleet, zone, "label node n1", "site=a", "site=b")
     assert [item.severity for item in conflict_items(zone)] == [attention_pb2.ATTENTION_SEVERITY_LOW]

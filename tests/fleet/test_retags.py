@@ -3,6 +3,7 @@
 import pytest
 
 from souverix.v1 import domain_pb2
+from tests.fleet.divergence import stop_stamping
 from tests.fleet.fleet import Controller
 from tests.fleet.sites import Daemon, Sites
 
@@ -20,7 +21,10 @@ def start_trial(sites: Sites) -> tuple[Controller, Daemon]:
     return zone, node
 
 
-def test_a_retag_that_loses_a_conflict_leaves_the_node_in_its_policy(sites: Sites) -> None:
+def test_a_retag_that_loses_a_conflict_leaves_the_node_in_its_policy(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stop_stamping(monkeypatch)
     zone, node = start_trial(sites)
     sites.fleet.partition(zone)
     sites.wait(1)

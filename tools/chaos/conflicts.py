@@ -10,7 +10,7 @@ from tools.chaos.schedule import REGION, ROOT, ZONE
 
 
 def create_conflict(cluster: Cluster, history: History, retry: Retry) -> None:
-    """Edits a new policy on both sides of a partition. Both edits have a copy that survives any restore."""
+    """Edits one field of a new policy on both sides of a partition. Each edit has a copy that survives any restore."""
     key = f"contested-{len(select(history.events(), Contested))}"
     create = CreatePolicyRequest(
         request_id=f"{key}-creation", policy_id=key, domain=ZONE, spec={"tags": ["unused"]}, durable_at=ROOT
@@ -27,7 +27,7 @@ def create_conflict(cluster: Cluster, history: History, retry: Retry) -> None:
 def resolve_conflicts(cluster: Cluster, history: History) -> None:
     """Restores the earlier edit of each contested policy. Raises `AssertionError` if a conflict is not listed yet."""
     conflicts = cluster.call(ZONE, ListConflictsRequest(page_size=1000)).conflicts
-    names = {conflict.resource.rpartition("/")[2]: conflict.name for conflict in conflicts}
+    names = {conflict.resource.rpartition("/")[2]: conflict.name for conflict in conflicts if not conflict.merged}
     for contested in select(history.events(), Contested):
         assert contested.key in names, f"{ZONE} lists no conflict for {contested.key}"
         request = RestoreConflictValueRequest(

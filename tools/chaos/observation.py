@@ -51,6 +51,7 @@ def snapshot(cluster: Cluster, replica: str) -> Snapshot:
                 sorted(write.value.fields["version"].string_value for write in conflict.values)
             )
             for conflict in conflicts
+            if not conflict.merged
         },
         site_policies=None if replica in replicas_of(ZONE) else site_policies,
         verified_ms={

@@ -1,5 +1,9 @@
 """Tests attention items for open conflicts, conflicting authority records, stuck transfers and late writes."""
 
+from typing import Any
+
+import pytest
+
 from controller.features.attention.checks.conflicts import (
     AUTHORITY_MISMATCH,
     AUTHORITY_TRANSFER_PENDING,
@@ -11,8 +15,17 @@ from controller.features.attention.checks.conflicts import (
 from controller.features.attention.conditions import CheckResult
 from controller.features.attention.state_check import CheckContext
 from controller.fleet.attention.rules import AttentionLimits, Severity
-from federation.events.aspects import AUDIT, AUTHORITY, CONFLICT, EXISTENCE, POLICY
-from federation.events.identifiers import Key
+from federation.events.aspects import (
+    AUDIT,
+    AUTHORITY,
+    CONFLICT,
+    DOMAIN_SPEC,
+    EXISTENCE,
+    NODE_SPEC,
+    POLICY,
+    ROLE_BINDING,
+)
+from federation.events.identifiers import Aspect, Key
 from federation.rules.authority import next_authority_record
 from federation.state.conflicts import build_conflict_record
 from federation.writes.lost_changes import write_deletion_conflicts
@@ -66,6 +79,35 @@ def test_conflict_has_an_item_from_recording_until_resolution() -> None:
     assert found.next_step == f"souverixctl describe conflict {conflict_id}"
     zone.write_policy(ZONE, "v3")
     assert check_conflict(zone.state, key) == CheckResult()
+
+
+@pytest.mark.parametrize(
+    ("aspect", "field", "values", "severity"),
+    [
+        (POLICY, "display_name", ("a", "b"), Severity.LOW),
+        (NODE_SPEC, "labels", ({"rack": "1"}, {"rack": "2"}), Severity.LOW),
+        (NODE_SPEC, "labels", ({"pair": "1"}, {"pair": "2"}), Severity.HIGH),
+        (NODE_SPEC, "tags", (["a"], ["b"]), Severity.HIGH),
+        (DOMAIN_SPEC, "tags", (["a"], ["b"]), Severity.LOW),
+        (DOMAIN_SPEC, "observe_only", (True, False), Severity.HIGH),
+        (ROLE_BINDING, "members", (["user:a"], ["user:b"]), Severity.HIGH),
+    ],
+)
+def test_conflict_is_severe_if_it_affects_a_node_or_a_protection(
+    aspect: Aspect, field: str, values: tuple[Any, Any], severity: Severity
+) -> None:
+    root, zone = tree()
+    groups = DOMAIN_SPEC.message(parent=ROOT, redundancy_groups={"label": "pair"})
+    zone.submit(lambda p: p.write(ZONE, f"domains/{ZONE}", DOMAIN_SPEC, groups, principal="user:x"))
+    root.receive_from(zone)
+    key = Key(ZONE, f"domains/{ZONE}" if aspect == DOMAIN_SPEC else f"{aspect.options.write.collection}/r1", aspect)
+    for controller, value in zip((root, zone), values, strict=True):
+        body = aspect.message(**{field: value})
+        controller.submit(lambda p, body=body: p.write(*key, body, principal="user:x"))
+    zone.receive_from(root)
+    record_conflicts(zone)
+    (found,) = check_conflict(zone.state, key).conditions
+    assert found.severity == severity
 
 
 def test_conflict_with_a_deletion_reports_whether_the_resource_exists() -> None:
