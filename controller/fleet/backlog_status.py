@@ -5,14 +5,14 @@ from collections.abc import Collection, Iterator
 from typing import Final
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
-from controller.fleet.assignment.backlog_holds import find_holds, find_node_holds, find_rollout_holds, holds_node
+from controller.fleet.assignment.backlog_holds import find_node_holds, find_rollout_holds, holds_node
 from controller.fleet.assignment.restore_holds import describe_spec_change
 from controller.fleet.commands.cancellations import read_cancellations
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import get_delivery
 from controller.fleet.rollouts.domain_rollouts import DomainRollout, domain_rollouts_in
 from controller.fleet.rollouts.jobs import read_job
-from controller.fleet.state_view import exists, summarize_names
+from controller.fleet.state_view import exists, find_holds, summarize_names
 from federation.events.aspects import COMMAND
 from federation.events.identifiers import Key, Lane
 from federation.state.backlog_holds import BacklogHold, count_missing_events

@@ -22,6 +22,7 @@ from federation.fields.join import merge_fields
 from federation.fields.values import conflicting_writes, is_concurrent, read_value
 from federation.rules.authority import AuthorityTable
 from federation.rules.streams import get_own_stream
+from federation.state.backlog_holds import BacklogHold
 from federation.state.conflicts import ConflictLedger
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
@@ -210,6 +211,15 @@ def find_conflicted_aspects(state_view: StateView, values: Sequence[tuple[Key, S
     return [
         key.aspect for key, siblings in values if is_concurrent(siblings) and conflicting_writes(key, siblings, rank)
     ]
+
+
+def find_holds(state_view: StateView, keys: Iterable[Key]) -> set[BacklogHold]:
+    """Returns the backlog holds that cover a current value of any of `keys`."""
+    if not (holds := committed_state(state_view).backlog_holds):
+        return set()
+    return {
+        hold for key in keys for write in state_view.siblings(key) for hold in holds if hold.covers(key.domain, write)
+    }
 
 
 def is_unconfirmed(state_view: StateView, domain: str, write: Write) -> bool:

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 from controller.errors.exceptions import JournalClosed, JournalError, JournalOverloaded, WriteOutcomeUnknown
 from controller.eventlog.errors import CommitTooLarge, Fenced, HeadMoved, LogError, LogRequestRejected, LogUnavailable
 from controller.eventlog.port import MAX_COMMIT_BYTES, Head, Leadership, Log
-from controller.fleet.skew.stamping import StampingCheck
+from controller.fleet.stamping import StampingCheck
 from controller.replica.concurrent_clients import ConcurrentClients
 from controller.replica.epoch_nonce import EpochNonce
 from controller.scheduling.tasks import cancel_and_wait

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from controller.fleet.skew.stamping import StampingCheck
+from controller.fleet.stamping import StampingCheck
 from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import conflict_pb2
 from tests.fleet.fleet import Controller, Fleet

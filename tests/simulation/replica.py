@@ -8,7 +8,7 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from controller.fleet.skew.stamping import StampingCheck
+from controller.fleet.stamping import StampingCheck
 from federation.errors import FederationError, PeerError
 from federation.events.chain import EPOCH_NONCE_BYTES
 from federation.events.clock import HybridClock

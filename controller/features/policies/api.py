@@ -47,10 +47,10 @@ from controller.fleet.resource import POLICY
 from controller.fleet.revisions.history import (
     HISTORY_COLLECTIONS,
     PolicyHistory,
-    Revision,
     get_policy_for_key,
     read_policy_history,
 )
+from controller.fleet.revisions.revision import Revision
 from controller.fleet.state_view import StateView, is_retired
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.twin.domain import check_domain

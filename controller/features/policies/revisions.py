@@ -7,8 +7,9 @@ from controller.fleet.audit.changes import truncate_value
 from controller.fleet.declared_secrets import find_replaced_secrets, iter_spec_secrets
 from controller.fleet.domain_rules import find_approval_domain
 from controller.fleet.revisions.edits import describe_unstaged_hold, find_retained_holds, is_same_revision
-from controller.fleet.revisions.history import PolicyHistory, Revision
+from controller.fleet.revisions.history import PolicyHistory
 from controller.fleet.revisions.merges import why_unmerged
+from controller.fleet.revisions.revision import Revision
 from controller.fleet.rollouts.controls import undo_target
 from controller.fleet.rollouts.gates import describe_changed_release, why_release_changed, why_unapproved
 from controller.fleet.state_view import StateView

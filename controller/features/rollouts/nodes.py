@@ -35,7 +35,8 @@ from controller.fleet.desired.change_rules import (
     without_windows,
 )
 from controller.fleet.lifecycle.stages import LifecycleStage
-from controller.fleet.revisions.history import PolicyHistory, Revision, read_revision
+from controller.fleet.revisions.history import PolicyHistory, read_revision
+from controller.fleet.revisions.revision import Revision
 from controller.fleet.rollouts.exceptions import get_restrictions
 from controller.fleet.state_view import StateView, get_authority_table
 from controller.readmodel.filter import build_rollout_filter

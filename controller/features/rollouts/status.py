@@ -15,7 +15,7 @@ from controller.features.rollouts.rollout import Rollout, describe_local_stops, 
 from controller.features.rollouts.states import AWAITING_USER, UPDATING, RolloutConditions, derive_state
 from controller.features.rollouts.verdict import describe_exceeded_failure_limit
 from controller.fleet.assignment.rules import id_or_empty
-from controller.fleet.revisions.history import Revision
+from controller.fleet.revisions.revision import Revision
 from controller.fleet.rollouts.domain_rollouts import RECORD_COLLECTIONS, DomainRollout
 from controller.fleet.rollouts.exceptions import MAX_LISTED, list_exceptions
 from controller.fleet.rollouts.gates import why_release_changed

@@ -39,7 +39,6 @@ from functools import cache, cached_property
 from controller.fleet.assignment.backlog_holds import HeldEdit, find_node_holds, holds_node, iter_held_edits
 from controller.fleet.assignment.evidence import is_down
 from controller.fleet.assignment.guard import OVERRIDE, RenderedSpec, render, why_version_unverified
-from controller.fleet.assignment.invalid_merges import find_invalid_components
 from controller.fleet.assignment.partial_changes import Change, find_hiding_source, find_untested_change
 from controller.fleet.assignment.record import (
     EXCLUSION_PREFIX,
@@ -72,9 +71,11 @@ from controller.fleet.desired.sources import find_winning_contributions
 from controller.fleet.documents import get_value
 from controller.fleet.domain_rules import path_to
 from controller.fleet.drift_waivers import CONFIGURATION_FIELD, UPDATER_FIELD, VERSION_FIELD
+from controller.fleet.invalid_merges import find_invalid_components
 from controller.fleet.revisions.branches import find_missing_parent
 from controller.fleet.revisions.decisions import RolloutId, parse_generation
-from controller.fleet.revisions.history import Revision, histories_on_path, read_revision
+from controller.fleet.revisions.history import histories_on_path, read_revision
+from controller.fleet.revisions.revision import Revision
 from controller.fleet.skew.removed_features import explain_named_policy
 from controller.fleet.state_view import StateView, committed_state
 from controller.fleet.supply.applications import find_application_blocker

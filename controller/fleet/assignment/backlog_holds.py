@@ -16,9 +16,10 @@ from typing import Final, NamedTuple
 
 from controller.fleet.desired.effective import NodeDeclaration
 from controller.fleet.revisions.decisions import RolloutId
-from controller.fleet.revisions.history import PolicyHistory, Revision
+from controller.fleet.revisions.history import PolicyHistory
+from controller.fleet.revisions.revision import Revision
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
-from controller.fleet.state_view import StateView, committed_state, get_authority_table
+from controller.fleet.state_view import StateView, committed_state, find_holds, get_authority_table
 from federation.events.aspects import (
     BACKLOG_LIFT,
     COMMAND,
@@ -43,15 +44,6 @@ from souverix.v1.policy_pb2 import PolicySpec
 AWAITS_BACKLOG: Final = "held until the rest of an incomplete sync backlog or bundle has arrived"
 
 _NODE_ASPECTS: Final = (DESIRED_STATE, NODE_SPEC, NODE_ASSIGNMENT, PLACEMENT)
-
-
-def find_holds(state_view: StateView, keys: Iterable[Key]) -> set[BacklogHold]:
-    """Returns the holds that cover a current value of any of `keys`."""
-    if not (holds := committed_state(state_view).backlog_holds):
-        return set()
-    return {
-        hold for key in keys for write in state_view.siblings(key) for hold in holds if hold.covers(key.domain, write)
-    }
 
 
 def holds_node(state_view: StateView, domain: str, subject: str, holds: Collection[BacklogHold]) -> bool:

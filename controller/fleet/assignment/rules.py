@@ -1,6 +1,7 @@
 """Chooses which revision of a staged policy a node should run."""
 
-from controller.fleet.revisions.history import PolicyHistory, Revision
+from controller.fleet.revisions.history import PolicyHistory
+from controller.fleet.revisions.revision import Revision
 
 
 def choose_revision(

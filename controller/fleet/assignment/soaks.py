@@ -23,7 +23,8 @@ from controller.fleet.assignment.report import compute_spec_digest, find_soaking
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.assignment.states import IN_PROGRESS, StepPhase
 from controller.fleet.domain_rules import path_to
-from controller.fleet.revisions.history import PolicyHistory, Revision, read_revision
+from controller.fleet.revisions.history import PolicyHistory, read_revision
+from controller.fleet.revisions.revision import Revision
 from controller.fleet.rollouts.exceptions import get_restrictions
 from controller.fleet.rollouts.strategy import get_step_limits
 from controller.fleet.state_view import StateView, committed_state

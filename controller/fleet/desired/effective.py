@@ -29,7 +29,8 @@ from google.protobuf.struct_pb2 import Struct
 from controller.fleet.configuration_drift import format_path
 from controller.fleet.documents import Keys, leaf_paths, merge
 from controller.fleet.drift_waivers import COMPONENTS_FIELD, CONFIGURATION_FIELD, UPDATER_FIELD, VERSION_FIELD
-from controller.fleet.revisions.history import PolicyHistory, Revision, histories_on_path
+from controller.fleet.revisions.history import PolicyHistory, histories_on_path
+from controller.fleet.revisions.revision import Revision
 from controller.fleet.state_view import StateView, committed_state, exists
 from federation.events.aspects import DESIRED_STATE, NODE_SPEC, POLICY
 from federation.events.codec import Write

@@ -7,8 +7,9 @@ from typing import Final
 from controller.fleet.domain_rules import find_approval_domain, path_to
 from controller.fleet.revisions.branches import Branch, is_merge, write_branches
 from controller.fleet.revisions.decisions import RolloutId, Writer, parse_generation
-from controller.fleet.revisions.history import PolicyHistory, Revision, histories_in, spec_digest, with_snapshot
+from controller.fleet.revisions.history import PolicyHistory, histories_in, spec_digest, with_snapshot
 from controller.fleet.revisions.holds import Hold, read_fields
+from controller.fleet.revisions.revision import Revision
 from controller.fleet.state_view import StateView, committed_state, exists, timestamp
 from controller.fleet.supply.release_index import ReleaseIndex
 from federation.events.aspects import EXISTENCE, POLICY, POLICY_HISTORY, POLICY_REVISION

@@ -23,7 +23,7 @@ passed the site's waves.
 
 import copy
 import hashlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from typing import Final
@@ -31,23 +31,17 @@ from weakref import WeakKeyDictionary
 
 from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.branches import (
-    Branch,
     find_concurrency,
     find_missing_parent,
     find_sidelined,
-    is_merge,
     join_indexes,
     read_branches,
 )
-from controller.fleet.revisions.decisions import (
-    DecisionLog,
-    RolloutId,
-    parse_generation,
-    read_decisions,
-    read_local_decisions,
-)
-from controller.fleet.revisions.holds import Hold, find_change, is_manual, read_fields
-from controller.fleet.revisions.inheritance import inherit_decisions
+from controller.fleet.revisions.decisions import RolloutId, read_decisions, read_local_decisions
+from controller.fleet.revisions.holds import read_fields
+from controller.fleet.revisions.inheritance import add_holds, inherit_decisions
+from controller.fleet.revisions.local_stops import add_local_stops
+from controller.fleet.revisions.revision import Revision
 from controller.fleet.revisions.sites import find_site, read_clearance_ms
 from controller.fleet.state_view import StateView, committed_state, exists, get_authority_table, get_resource_name
 from federation.events.aspects import (
@@ -66,7 +60,7 @@ from federation.rules.authority import AuthorityTable
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
 from federation.state.table import SubjectTable
-from souverix.internal.v1.revisions_pb2 import RevisionIndex, RevisionRecord, RolloutStop
+from souverix.internal.v1.revisions_pb2 import RevisionIndex, RolloutStop
 from souverix.unknown_fields import serialize_canonical
 from souverix.v1.policy_pb2 import PolicySpec
 from souverix.v1.rollout_pb2 import RolloutStrategy
@@ -81,154 +75,6 @@ HISTORY_COLLECTIONS: Final = ("policies", "revisions", "stops")
 
 #: The fields of a policy that are rolled out. All others apply immediately.
 SNAPSHOT_FIELDS: Final = ("components", "configuration_mode", "version", "tags", "priority", "enforced")
-
-
-@dataclass(frozen=True, eq=False)
-class Revision:
-    """A policy revision, with its approval, and its rollout status in one domain. Its messages must not be modified."""
-
-    owner: str
-    policy: str
-    id: str
-    record: RevisionRecord
-    decisions: DecisionLog
-    #: Whether the revision lost a conflict.
-    is_loser: bool
-    #: The users' pauses and aborts that stop this revision, including those of earlier revisions. See `holds.py`.
-    holds: tuple[Hold, ...] = ()
-    #: The air-gapped site that contains the domain, or an empty string.
-    site: str = ""
-    #: When the revision passed the waves of `site`, or None.
-    site_passed_ms: int | None = None
-    #: Whether `site` may start the revision before it is stable.
-    is_cleared_for_site: bool = False
-    #: Whether this is the target of `site`, and a withheld revision deletes the policy or restores earlier content.
-    is_being_undone: bool = False
-    #: The branches that the revision merges. Empty if it follows a single revision.
-    branches: tuple[Branch, ...] = ()
-    #: The IDs of the retained revisions that merge with this one by field.
-    concurrent_ids: frozenset[str] = frozenset()
-    #: Whether nodes must not get the revision, because a concurrent revision reached them first.
-    is_sidelined: bool = False
-    #: Whether this is the target, and nodes keep their revisions until a merge revision exists and is approved.
-    is_held_for_merge: bool = False
-
-    @property
-    def generation(self) -> int:
-        """The revision number at the start of the ID. Concurrent edits can have the same number."""
-        return parse_generation(self.id)
-
-    @property
-    def rollout(self) -> RolloutId:
-        """The ID of the revision's rollout."""
-        return RolloutId(self.owner, self.policy, self.id)
-
-    @cached_property
-    def spec(self) -> PolicySpec:
-        """The policy's content and rollout strategy at the time of the edit."""
-        return self.record.spec
-
-    @cached_property
-    def is_staged(self) -> bool:
-        """Whether the policy had a rollout strategy when the revision was created."""
-        return self.spec.HasField("strategy")
-
-    @property
-    def is_deletion(self) -> bool:
-        """Whether the revision deletes the policy."""
-        return self.record.deleted
-
-    @property
-    def is_retry(self) -> bool:
-        """Whether the revision repeats the previous revision in order to retry failed nodes."""
-        return self.record.is_retry
-
-    @property
-    def is_undo(self) -> bool:
-        """Whether the revision restores the content of an earlier revision."""
-        return self.record.is_undo
-
-    @property
-    def is_merge(self) -> bool:
-        """Whether this is a merge revision. An edit that comes before the merge revision has branches too."""
-        return bool(self.branches) and is_merge(self.record)
-
-    @property
-    def parents(self) -> list[str]:
-        """The IDs of the concurrent revisions that this revision merges."""
-        return [branch[0] for branch in self.branches]
-
-    @property
-    def skips_waves(self) -> bool:
-        """Whether all waves are open from the start."""
-        return self.record.skip_waves
-
-    @cached_property
-    def time_ms(self) -> int:
-        """The approval time, or the creation time if the revision has no approval."""
-        approval = self.decisions.approval
-        return (approval.approve_time if approval else self.record.create_time).ToMilliseconds()
-
-    @cached_property
-    def stable_ms(self) -> int | None:
-        """When the revision finished rolling out, regardless of approval, or None if it has not finished.
-
-        For a revision without a rollout strategy, this is the creation time.
-        """
-        if not self.is_staged:
-            return self.record.create_time.ToMilliseconds()
-        # A site must follow an abort of a revision that no other domain regards as stable.
-        if self.decisions.stable_ms is None and not self.decisions.has_abort:
-            return self.site_passed_ms
-        return self.decisions.stable_ms
-
-    @property
-    def has_passed_waves(self) -> bool:
-        """Whether the domain's nodes may get the revision in any order. A site runs the waves of a stable one again."""
-        is_untested_here = self.site and self.is_staged and self.site_passed_ms is None
-        return self.is_stable and not is_untested_here
-
-    @property
-    def is_stopped_midway(self) -> bool:
-        """Whether a local stop is active, other than a pause after the subtree had finished with the revision."""
-        return any(stop.abort or self.id not in stop.applied_revisions for stop in self.decisions.local_stops)
-
-    @property
-    def needs_approval(self) -> bool:
-        """Whether the policy or its domain required approval when the revision was created."""
-        return self.record.needs_approval or bool(self.record.approval_domain)
-
-    @property
-    def is_under_review(self) -> bool:
-        """Whether changes to the strategy take effect only with an approval."""
-        return self.needs_approval or self.decisions.approval is not None
-
-    @cached_property
-    def is_approved(self) -> bool:
-        """Whether the revision has an approval, or needs none."""
-        return self.decisions.approval is not None or not self.needs_approval
-
-    @property
-    def is_stable(self) -> bool:
-        """Whether the revision is approved, has passed all waves, and was not aborted locally."""
-        return self.is_approved and self.stable_ms is not None and not self.is_aborted
-
-    @cached_property
-    def is_aborted(self) -> bool:
-        """Whether the revision was aborted.
-
-        The owner's abort of a stable revision only pauses it, and so does a user's local abort of an enforced revision.
-        """
-        return any(
-            not (self.spec.enforced and is_manual(stop)) if stop.is_local else self.stable_ms is None
-            for stop in self.decisions.stops
-            if stop.abort
-        )
-
-    @property
-    def is_paused(self) -> bool:
-        """Whether a pause, an abort or a pending merge keeps further nodes from starting the revision."""
-        return self.decisions.is_paused or self.is_held_for_merge
 
 
 @dataclass(frozen=True, eq=False)
@@ -521,9 +367,9 @@ def _build_history(state_view: StateView, owner: str, policy: str, domain: str) 
     else:
         index, sides = _merge_indexes(writes, spec if is_live else None), []
     stored = list(_read_revisions(state_view, owner, policy, domain, index.revisions, index.losers))
-    revisions = inherit_decisions(_add_holds(_add_concurrency(state_view, domain, stored, sides)))
+    revisions = inherit_decisions(add_holds(_add_concurrency(state_view, domain, stored, sides)))
     if local_stops := read_local_decisions(state_view, RolloutId(owner, policy, ""), domain).stops:
-        revisions = _add_local_stops(
+        revisions = add_local_stops(
             revisions, local_stops, partial(_read_complete_revisions, state_view, owner, policy, domain)
         )
     if spec is not None and not is_live and revisions and revisions[0].is_staged:
@@ -625,137 +471,6 @@ def _read_revisions(
                 is_cleared_for_site=bool(is_cleared and not is_aborted_upstream),
                 branches=read_branches(state_view, rollout, record),
             )
-
-
-def _add_holds(revisions: list[Revision]) -> tuple[Revision, ...]:
-    """Returns the revisions, newest first, with their holds and the pauses that they inherit from earlier revisions."""
-    stable_positions = [
-        position
-        for position, revision in enumerate(revisions)
-        if revision.is_stable and not (revision.is_loser or revision.is_sidelined)
-    ]
-    holds: list[Hold] = []
-    stable_position = min(stable_positions, default=len(revisions) - 1)
-    for position, revision in reversed(list(enumerate(revisions))):
-        # The stops of the revisions that the stable one builds on are obsolete.
-        if position > stable_position and revision.id not in revisions[stable_position].concurrent_ids:
-            continue
-        manual_stops = [stop for stop in revision.decisions.stops if is_manual(stop) and not stop.is_local]
-        if not (holds or manual_stops):
-            continue
-        fields = read_fields(revision.spec)
-        # A revision can neither retain nor replace the stopped change of another branch.
-        bypassing = [hold for hold in holds if hold.revision in revision.concurrent_ids]
-        holds = [
-            hold for hold in holds if hold not in bypassing and hold.stop.id not in revision.decisions.resumed_stops
-        ]
-        is_lifted = revision.is_retry or revision.is_deletion
-        inherited = [hold for hold in holds if not is_lifted and hold.retained_fields(fields)]
-        own = []
-        if manual_stops:
-            earlier = (
-                read_fields(revisions[i].spec)
-                for i in stable_positions
-                if i > position and revisions[i].id not in revision.concurrent_ids
-            )
-            change = find_change(next((base for base in earlier if base != fields), {}), fields)
-            own = [Hold(stop, revision.id, change) for stop in manual_stops]
-        # The edit that won a conflict is not based on the edit that lost, so the loser cannot have replaced anything.
-        holds = [*bypassing, *(holds if revision.is_loser else inherited), *own]
-        if revision.is_staged:
-            stops = (*revision.decisions.stops, *(hold.as_pause() for hold in inherited))
-            revisions[position] = replace(
-                revision, decisions=revision.decisions._replace(stops=stops), holds=(*inherited, *own)
-            )
-    return tuple(revisions)
-
-
-def _add_local_stops(
-    retained: Sequence[Revision],
-    stops: Sequence[RolloutStop],
-    read_revisions: Callable[[Iterable[str]], Iterable[Revision]],
-) -> tuple[Revision, ...]:
-    """Returns a policy's revisions, newest first, each with all local stops that apply to it.
-
-    The subtree's *previous revision* is the last one that it ran before the stopped revision, and has not stopped. For
-    example, a site runs 1.0 and misses 2.0. If it aborts 3.0, it returns to 1.0. The previous revision is returned
-    even if it was pruned, and as the rollback target of an abort, it is stable.
-
-    A local stop applies to its own revision, and to all revisions between the previous revision and that one. A user's
-    stop also holds later revisions. See `holds.py`.
-
-    Args:
-        retained: The retained revisions, newest first.
-        stops: The local stops on the domain's path.
-        read_revisions: Reads revisions by ID, including pruned ones, and skips those that have not been replicated.
-    """
-    retained_ids = {revision.id for revision in retained}
-    named_ids = {name for stop in stops for name in (stop.revision, *stop.applied_revisions)}
-    revisions = list(retained)
-    for pruned in read_revisions(sorted(named_ids - retained_ids)):
-        newer_count = sum(other.generation >= pruned.generation for other in revisions)
-        revisions.insert(newer_count, pruned)
-
-    def count_newer(stop: RolloutStop) -> int:
-        """Counts the revisions that are newer than a stop's revision, which may not have arrived yet."""
-        ids = [revision.id for revision in revisions]
-        if stop.revision in ids:
-            return ids.index(stop.revision)
-        # If the stop's revision was lost, later edits reuse its number and the preceding ones.
-        return sum(
-            other.generation > parse_generation(stop.revision)
-            or other.record.logical_time_ms > stop.time.ToMilliseconds() > 0
-            for other in revisions
-        )
-
-    # Older stops come first, because they can disqualify a revision as the previous revision of a newer stop.
-    for stop in sorted(stops, key=count_newer, reverse=True):
-        start = count_newer(stop)
-        end = _find_previous(revisions, start, stop)
-        stopped_positions = [*range(start, end), *_iter_held(revisions, start, end, stop)]
-        for position in stopped_positions:
-            revision = revisions[position]
-            if revision.is_staged and stop not in revision.decisions.stops:
-                revisions[position] = replace(revision, decisions=revision.decisions.with_stops([stop]))
-        is_obsolete = retained_ids.isdisjoint(revisions[position].id for position in stopped_positions)
-        if is_obsolete or end == len(revisions):
-            continue
-        previous, stop_ms = revisions[end], stop.time.ToMilliseconds()
-        retained_ids.add(previous.id)
-        if stop.abort and not previous.has_passed_waves:
-            decisions = previous.decisions._replace(stable_ms=previous.stable_ms or stop_ms)
-            revisions[end] = replace(previous, decisions=decisions, site_passed_ms=stop_ms)
-    return tuple(revision for revision in revisions if revision.id in retained_ids)
-
-
-def _find_previous(revisions: Sequence[Revision], start: int, stop: RolloutStop) -> int:
-    """Returns the position of a stop's previous revision, at or after `start`, or `len(revisions)` if there is none."""
-    for position, revision in enumerate(revisions[start:], start):
-        # A revision without a strategy reaches every node, and is not tracked in rollout records.
-        was_applied = revision.id in stop.applied_revisions or not (revision.is_staged or revision.is_sidelined)
-        # An abort must not spread to a revision that passed its waves, and was only paused for the remaining nodes.
-        is_kept = stop.abort and revision.has_passed_waves
-        is_stopped = revision.id == stop.revision or (revision.is_stopped_midway and not is_kept)
-        if was_applied and revision.is_approved and not (is_stopped or revision.is_aborted):
-            return position
-    return len(revisions)
-
-
-def _iter_held(revisions: Sequence[Revision], start: int, end: int, stop: RolloutStop) -> Iterator[int]:
-    """Yields the positions of the later revisions that retain the change between positions `end` and `start`."""
-    if not is_manual(stop) or start == end or revisions[start].id != stop.revision:
-        return
-    base = read_fields(revisions[end].spec) if end < len(revisions) else {}
-    hold = Hold(stop, stop.revision, find_change(base, read_fields(revisions[start].spec)))
-    for position in reversed(range(start)):
-        revision = revisions[position]
-        if 0 < stop.replaced_generation <= revision.generation:
-            return
-        can_be_held = revision.is_staged and not revision.is_deletion
-        if can_be_held and hold.retained_fields(read_fields(revision.spec)):
-            yield position
-        elif not (revision.is_loser or stop.revision in revision.concurrent_ids):
-            return
 
 
 def _merge_indexes(writes: Siblings[RevisionIndex], spec: PolicySpec | None) -> RevisionIndex:

@@ -1,16 +1,57 @@
-"""Passes the approvals, pauses and aborts of concurrent revisions on to their merge revision.
+"""Passes a revision's decisions on: its pauses to later edits, and its approval and stops to its merge revision.
 
 They are derived when a history is read, so they also cover a decision that was concurrent with the merge.
 """
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
+from controller.fleet.revisions.holds import Hold, find_change, is_manual, read_fields
+from controller.fleet.revisions.revision import Revision
 from souverix.internal.v1.revisions_pb2 import RolloutStop
 
-if TYPE_CHECKING:
-    from controller.fleet.revisions.history import Revision
+
+def add_holds(revisions: list[Revision]) -> tuple[Revision, ...]:
+    """Returns the revisions, newest first, with their holds and the pauses that they inherit from earlier revisions."""
+    stable_positions = [
+        position
+        for position, revision in enumerate(revisions)
+        if revision.is_stable and not (revision.is_loser or revision.is_sidelined)
+    ]
+    holds: list[Hold] = []
+    stable_position = min(stable_positions, default=len(revisions) - 1)
+    for position, revision in reversed(list(enumerate(revisions))):
+        # The stops of the revisions that the stable one builds on are obsolete.
+        if position > stable_position and revision.id not in revisions[stable_position].concurrent_ids:
+            continue
+        manual_stops = [stop for stop in revision.decisions.stops if is_manual(stop) and not stop.is_local]
+        if not (holds or manual_stops):
+            continue
+        fields = read_fields(revision.spec)
+        # A revision can neither retain nor replace the stopped change of another branch.
+        bypassing = [hold for hold in holds if hold.revision in revision.concurrent_ids]
+        holds = [
+            hold for hold in holds if hold not in bypassing and hold.stop.id not in revision.decisions.resumed_stops
+        ]
+        is_lifted = revision.is_retry or revision.is_deletion
+        inherited = [hold for hold in holds if not is_lifted and hold.retained_fields(fields)]
+        own = []
+        if manual_stops:
+            earlier = (
+                read_fields(revisions[i].spec)
+                for i in stable_positions
+                if i > position and revisions[i].id not in revision.concurrent_ids
+            )
+            change = find_change(next((base for base in earlier if base != fields), {}), fields)
+            own = [Hold(stop, revision.id, change) for stop in manual_stops]
+        # The edit that won a conflict is not based on the edit that lost, so the loser cannot have replaced anything.
+        holds = [*bypassing, *(holds if revision.is_loser else inherited), *own]
+        if revision.is_staged:
+            stops = (*revision.decisions.stops, *(hold.as_pause() for hold in inherited))
+            revisions[position] = replace(
+                revision, decisions=revision.decisions._replace(stops=stops), holds=(*inherited, *own)
+            )
+    return tuple(revisions)
 
 
 def inherit_decisions(revisions: tuple[Revision, ...]) -> tuple[Revision, ...]:

@@ -13,8 +13,7 @@ import hashlib
 from collections.abc import Sequence
 from functools import partial
 
-from controller.fleet.assignment.backlog_holds import find_holds
-from controller.fleet.assignment.invalid_merges import find_invalid_components
+from controller.fleet.invalid_merges import find_invalid_components
 from controller.fleet.revisions import decisions
 from controller.fleet.revisions.decisions import DecisionLogDraft, RolloutId, Writer
 from controller.fleet.revisions.edits import (
@@ -26,8 +25,9 @@ from controller.fleet.revisions.edits import (
     write_index,
     write_record,
 )
-from controller.fleet.revisions.history import PolicyHistory, Revision, read_policy_history
-from controller.fleet.state_view import StateView, committed_state, get_authority_table
+from controller.fleet.revisions.history import PolicyHistory, read_policy_history
+from controller.fleet.revisions.revision import Revision
+from controller.fleet.state_view import StateView, committed_state, find_holds, get_authority_table
 from federation.events.aspects import POLICY, POLICY_HISTORY
 from federation.events.identifiers import Key
 from federation.fields.join import merge_fields

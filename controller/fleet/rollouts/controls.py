@@ -6,8 +6,9 @@ from dataclasses import dataclass
 from controller.fleet.revisions import decisions
 from controller.fleet.revisions.decisions import DecisionLogDraft, RolloutId, Writer
 from controller.fleet.revisions.edits import draft_revision, draft_spec, extract_snapshot
-from controller.fleet.revisions.history import PolicyHistory, Revision, with_snapshot
+from controller.fleet.revisions.history import PolicyHistory, with_snapshot
 from controller.fleet.revisions.merges import why_unmerged
+from controller.fleet.revisions.revision import Revision
 from controller.fleet.rollouts.domain_rollouts import DomainRollout, list_finished_revisions
 from controller.fleet.rollouts.gates import describe_changed_release
 from controller.fleet.state_view import StateView

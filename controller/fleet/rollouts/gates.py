@@ -7,7 +7,8 @@ from typing import NamedTuple
 
 from controller.fleet.desired.change_rules import ConstraintLevel
 from controller.fleet.revisions.edits import release_digests
-from controller.fleet.revisions.history import PolicyHistory, Revision, read_policy_history
+from controller.fleet.revisions.history import PolicyHistory, read_policy_history
+from controller.fleet.revisions.revision import Revision
 from controller.fleet.rollouts.exceptions import Restrictions, get_restrictions
 from controller.fleet.state_view import StateView, get_resource_name
 from controller.fleet.supply.missing_content import describe_missing, missing_content, upload_command

@@ -4,8 +4,9 @@ from collections.abc import Iterator
 
 from controller.fleet.revisions import decisions
 from controller.fleet.revisions.decisions import DecisionLog, DecisionLogDraft, RolloutId, Writer, parse_generation
-from controller.fleet.revisions.history import PolicyHistory, Revision, read_policy_history
+from controller.fleet.revisions.history import PolicyHistory, read_policy_history
 from controller.fleet.revisions.holds import is_manual
+from controller.fleet.revisions.revision import Revision
 from controller.fleet.rollouts.controls import stop_locally
 from controller.fleet.rollouts.domain_rollouts import DomainRollout, list_finished_revisions
 from controller.fleet.rollouts.jobs import Job, read_job

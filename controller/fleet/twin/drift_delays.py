@@ -12,7 +12,7 @@ from controller.fleet.assignment.redundancy_groups import find_group, find_group
 from controller.fleet.assignment.soaks import check_soaks, find_awaited_soak, find_step_soak, find_withheld_edits
 from controller.fleet.configuration_drift import FieldDifference
 from controller.fleet.desired.change_rules import check_change_allowed, check_levels
-from controller.fleet.revisions.history import Revision
+from controller.fleet.revisions.revision import Revision
 from controller.fleet.rollouts.gates import get_revision_restrictions, why_release_changed
 from controller.fleet.state_view import summarize_names
 from controller.fleet.twin.compliance import find_drift_sources

@@ -16,7 +16,8 @@ from controller.fleet.assignment.states import BROKEN_PHASES, IN_PROGRESS
 from controller.fleet.assignment.states import StepPhase as StepState
 from controller.fleet.configuration_drift import compute_configuration_hash
 from controller.fleet.revisions.decisions import parse_generation
-from controller.fleet.revisions.history import Revision, read_policy_history
+from controller.fleet.revisions.history import read_policy_history
+from controller.fleet.revisions.revision import Revision
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.state_view import committed_state, exists, get_authority_table
 from federation.events.aspects import NODE_ASSIGNMENT

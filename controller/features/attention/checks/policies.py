@@ -18,13 +18,13 @@ from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.history import (
     REVISION_ASPECTS,
     PolicyHistory,
-    Revision,
     get_policy_for_key,
     histories_in,
     histories_on_path,
     read_policy_history,
 )
 from controller.fleet.revisions.holds import is_manual
+from controller.fleet.revisions.revision import Revision
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.local_control import iter_local_stops
 from controller.fleet.state_view import StateView, committed_state, get_authority_table, is_retired, summarize_names

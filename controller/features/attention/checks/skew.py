@@ -10,9 +10,9 @@ from controller.fleet.node_flags import HAS_UNKNOWN_DATA, may_have_flags
 from controller.fleet.revisions.history import get_policy_for_key, read_policy_history
 from controller.fleet.skew.builds import is_lagging, read_build
 from controller.fleet.skew.removed_features import explain_named_policy, explain_removed_action
-from controller.fleet.skew.stamping import FIELD_MERGE_LEVEL
 from controller.fleet.skew.unknown_data import DIRECTIVE_ASPECTS, list_unknown_features
 from controller.fleet.skew_admission import format_builds
+from controller.fleet.stamping import FIELD_MERGE_LEVEL
 from controller.fleet.state_view import StateView, committed_state, exists, get_authority_table, summarize_names
 from controller.fleet.twin.domain import is_known_domain
 from controller.fleet.twin.progress import is_revoked

@@ -10,8 +10,8 @@ from controller.features.attention.conditions import AttentionKind, CheckResult,
 from controller.features.attention.state_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
 from controller.fleet.skew.builds import read_build
-from controller.fleet.skew.stamping import FIELD_MERGE_LEVEL
 from controller.fleet.skew_admission import find_lagging_controllers, format_builds
+from controller.fleet.stamping import FIELD_MERGE_LEVEL
 from controller.fleet.state_view import StateView, committed_state, summarize_names
 from federation.events.aspects import CONFLICT, CONTROLLER_BUILD, EXISTENCE
 from federation.events.identifiers import Key

@@ -9,7 +9,8 @@ from controller.fleet.audit.changes import Change, changes_between, truncate_val
 from controller.fleet.audit.entries import TRUNCATED, UNAUDITED_ASPECTS, add_changes
 from controller.fleet.conflicts import format_fields
 from controller.fleet.revisions.decisions import DecisionLog
-from controller.fleet.revisions.history import PolicyHistory, Revision, read_policy_history, with_snapshot
+from controller.fleet.revisions.history import PolicyHistory, read_policy_history, with_snapshot
+from controller.fleet.revisions.revision import Revision
 from controller.fleet.rollouts.jobs import Job, read_job
 from controller.fleet.state_view import exists
 from controller.fleet.supply.policy_evaluator import recorded_verdict

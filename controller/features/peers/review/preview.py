@@ -16,8 +16,9 @@ from controller.features.peers.review.restarts import predict_restarts
 from controller.features.peers.review.revisions import MAX_VERSIONS, list_delivered_revisions
 from controller.features.policies.restarts import FindPayload
 from controller.fleet.audit.changes import truncate_value
-from controller.fleet.revisions.history import PolicyHistory, Revision, read_policy_history
+from controller.fleet.revisions.history import PolicyHistory, read_policy_history
 from controller.fleet.revisions.merges import write_merge
+from controller.fleet.revisions.revision import Revision
 from controller.fleet.rollouts.domain_rollouts import RECORD_COLLECTIONS
 from controller.fleet.rollouts.gates import find_site_revision
 from controller.fleet.supply.platforms import get_required_payloads, release_contents

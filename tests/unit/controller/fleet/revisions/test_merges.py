@@ -8,8 +8,9 @@ import pytest
 
 from controller.fleet.assignment.rules import choose_rollback
 from controller.fleet.revisions.edits import EARLIER_REVISIONS
-from controller.fleet.revisions.history import Revision, read_revision
+from controller.fleet.revisions.history import read_revision
 from controller.fleet.revisions.merges import is_merge_due, why_unmerged, write_merge
+from controller.fleet.revisions.revision import Revision
 from controller.fleet.rollouts.controls import undo_target
 from federation.errors import WrongState
 from federation.events.aspects import POLICY
