@@ -19,7 +19,7 @@ from controller.features.domains.api import (
 )
 from controller.features.domains.governance import check_sync, write_domain
 from controller.fleet.replacement import has_used_keys, write_replacement
-from controller.fleet.skew.builds import record_joined_build
+from controller.fleet.skew.builds import publish_build, record_joined_build
 from controller.fleet.trust import DomainTrust, read_domain_trust, trust_key, trust_on_path
 from controller.fleet.twin.domain import check_domain
 from controller.pki.ca_files import TreePosition, check_position
@@ -80,14 +80,14 @@ class ChildRegistration(ServicePart):
                 if request.replace and not has_used_keys(context.proposal, domain, child.public_key, None):
                     caller.require_restore_proof("replace a child controller")
                     self._replace(context, child, ca, request.reason)
-                    _record_feature_level(context, request, caller)
+                    self._record_builds(context, request, caller)
                     return
                 self._check_matches_registration(child, request)
             else:
                 caller.require_restore_proof("register a child controller")
                 self._check_matches_declaration(request)
                 self._add_child(context, child)
-                _record_feature_level(context, request, caller)
+                self._record_builds(context, request, caller)
             if ca is None:
                 return
             if (trust := read_domain_trust(context.proposal, domain)) is not None:
@@ -101,6 +101,13 @@ class ChildRegistration(ServicePart):
         reply: domain_pb2.RegisterChildResponse
         reply = await write_domain(self._replica, request, caller, domain, decide, parent)
         return reply
+
+    def _record_builds(self, context: WriteContext, request: domain_pb2.RegisterChildRequest, caller: Caller) -> None:
+        """Records the builds of both ends of the new link as a join does, if the request names the child's level."""
+        if request.feature_level:
+            build = Build(feature_level=request.feature_level)
+            record_joined_build(context.proposal, request.domain_id, build, principal=caller.principal)
+            publish_build(context.proposal, self._replica.controller_build)
 
     def _is_registered(self, child: DomainDeclaration) -> bool:
         record = self._state.authority.records.get(child.domain)
@@ -212,12 +219,6 @@ class ChildRegistration(ServicePart):
             raise InvalidField(
                 "ca_certificate", f"is not a valid CA issued by an active CA of {parent}: {error}"
             ) from error
-
-
-def _record_feature_level(context: WriteContext, request: domain_pb2.RegisterChildRequest, caller: Caller) -> None:
-    if request.feature_level:
-        build = Build(feature_level=request.feature_level)
-        record_joined_build(context.proposal, request.domain_id, build, principal=caller.principal)
 
 
 def _parse_declaration(state: FederationState, request: domain_pb2.RegisterChildRequest) -> DomainDeclaration:

@@ -24,6 +24,7 @@ from controller.scheduling.tasks import cancel_and_wait
 from federation.sync.handshake import VERSIONS
 from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
 from souverix.v1 import domain_pb2
+from souverix.version import FEATURE_LEVEL
 from tests.support.processes.starter import free_port
 from tests.support.sync_frames import Unpacker
 from tests.unit.controller.harness import Controller, as_caller
@@ -100,6 +101,7 @@ class ControllerTree:
                 domain_id=domain,
                 controller=controller,
                 public_key=signer.public_key,
+                feature_level=FEATURE_LEVEL,
                 master_of_record=master,
                 autonomy={"can_operate_isolated": True} if master else None,
                 sync={"mode": f"SYNC_MODE_{sync.mode.upper()}", "batch_size": sync.batch_size},
