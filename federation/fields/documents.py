@@ -15,7 +15,7 @@ and each level of a configuration. A node's lifecycle state is a single field.
 import hashlib
 from collections.abc import Callable, Iterator
 from functools import cache, lru_cache
-from typing import Any, Final
+from typing import Any, Final, TypeIs
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.struct_pb2 import Struct
@@ -100,7 +100,8 @@ def to_document(message: Any) -> Document:
 @cache
 def _get_splitter(field: FieldDescriptor) -> Callable[[Any], Document]:
     """Returns the function that converts the value of a protobuf field to entries of a document."""
-    name, message_type = field.name, field.message_type
+    name = field.name
+    message_type: Any = field.message_type
     if _is_map(field):
         if _is_one_of(_OBJECTS, message_type.fields_by_name["value"].message_type):
             return lambda entries: {(name, key): to_document(entries[key]) for key in entries}
@@ -116,7 +117,7 @@ def _get_splitter(field: FieldDescriptor) -> Callable[[Any], Document]:
     return lambda value: {(name,): value}
 
 
-def is_object(value: Any) -> bool:
+def is_object(value: Any) -> TypeIs[Document]:
     """Returns whether a value in a document is a nested document."""
     return type(value) is dict
 

@@ -176,7 +176,7 @@ def encode_stamps(value: StampedValue) -> FieldStamps:
     stamps: dict[Dot | None, FieldStamps.Stamp] = {}
 
     def get_stamp(change: Write) -> FieldStamps.Stamp:
-        dot = change and change[:2]
+        dot = None if change is OWN_CHANGE else change.dot
         if (stamp := stamps.get(dot)) is None:
             stamp = stamps[dot] = _add_stamp(message, change)
         return stamp

@@ -27,7 +27,7 @@ def merge_edits(key: Key, base: Any, left: Any, right: Any) -> FieldMerge | None
         for name, body in (("left", left), ("right", right))
     )
     join = Join.start(key, edits, _rank_equally, keeps_stamps=False)
-    return join and join.build_merge()
+    return join.build_merge() if join else None
 
 
 def _build_write(key: Key, name: str, body: Any, context: CausalContext, stamps: FieldStamps) -> Write:
