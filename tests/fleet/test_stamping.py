@@ -5,7 +5,8 @@ from uuid import uuid4
 
 import pytest
 
-from controller.fleet.skew import stamping
+from controller.features.attention.checks.skew import FIRST_SYNC_GRACE_MS
+from controller.fleet import stamping
 from controller.replica.directory import ReplicaDirectory
 from federation.events.aspects import DOMAIN_SPEC, POLICY
 from federation.events.identifiers import Key
@@ -76,6 +77,8 @@ def test_a_controller_that_is_registered_by_hand_lags_unless_its_level_is_given(
 
     register("unknown")
     assert not stamps(root)
+    assert not root.attention("VERSION_SKEW")
+    fleet.advance(seconds=FIRST_SYNC_GRACE_MS / 1000)
     [item] = root.attention("VERSION_SKEW")
     assert "unknown-control (version unknown) keeps concurrent edits from merging in global, unknown" in item.cause
 

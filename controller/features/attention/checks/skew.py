@@ -13,10 +13,18 @@ from controller.fleet.skew.removed_features import explain_named_policy, explain
 from controller.fleet.skew.unknown_data import DIRECTIVE_ASPECTS, list_unknown_features
 from controller.fleet.skew_admission import format_builds
 from controller.fleet.stamping import FIELD_MERGE_LEVEL
-from controller.fleet.state_view import StateView, committed_state, exists, get_authority_table, summarize_names
+from controller.fleet.state_view import (
+    StateView,
+    committed_state,
+    exists,
+    get_authority_table,
+    get_effective_ms,
+    summarize_names,
+)
 from controller.fleet.twin.domain import is_known_domain
 from controller.fleet.twin.progress import is_revoked
-from federation.events.aspects import CONTROLLER_BUILD, DESIRED_STATE, JOB, PLACEMENT
+from federation.events.aspects import CONTROLLER_BUILD, DESIRED_STATE, EXISTENCE, JOB, PLACEMENT
+from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit, Topic, listens_to
 from souverix.formatting import format_build
 from souverix.v1 import attention_pb2
@@ -24,6 +32,9 @@ from souverix.version import MAX_SKEW_LEVELS
 
 #: Number of unknown features that an item names.
 MAX_NAMED_FEATURES = 5
+
+#: How long the controller of a new domain may take for its first sync before an unknown build is reported.
+FIRST_SYNC_GRACE_MS = 10 * 60_000
 
 VERSION_SKEW = AttentionKind(
     attention_pb2.ATTENTION_KIND_VERSION_SKEW,
@@ -64,6 +75,10 @@ class VersionSkewTracker(Tracker):
         record = get_authority_table(self.state_view).records.get(source)
         if record is None or not record.controller or not is_known_domain(self.state_view, source):
             return CheckResult()
+        if read_build(self.state_view, source) is None:
+            due_ms = max(map(self._get_creation_ms, (source, context.own_domain))) + FIRST_SYNC_GRACE_MS
+            if context.now_ms < due_ms:
+                return CheckResult(requeue_at_ms=due_ms)
         unsupported_skew = self._describe_unsupported_skew(source)
         messages = list(filter(None, (unsupported_skew, self._describe_merge_lag(source, context.own_domain))))
         if not messages:
@@ -78,6 +93,11 @@ class VersionSkewTracker(Tracker):
             "souverixctl get controllers",
         )
         return CheckResult((condition,))
+
+    def _get_creation_ms(self, domain: str) -> int:
+        """Returns when a domain was created, or 0 for the root, which has no existence event."""
+        write = self.state_view.winner(key := Key(domain, f"domains/{domain}", EXISTENCE))
+        return get_effective_ms(self.state_view, key, write) if write else 0
 
     def _describe_unsupported_skew(self, domain: str) -> str:
         """Names the first ancestor whose level is too far from that of the domain's controller, if there is one."""

@@ -11,6 +11,7 @@ from controller.features.attention.checks.controllers import DROPPED_EVENTS_ITEM
 from controller.features.attention.conditions import Condition
 from controller.features.attention.sources import SourceEvaluator
 from controller.fleet.attention.rules import AttentionLimits
+from controller.fleet.skew.builds import get_build_key
 from federation.events.aspects import POLICY
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.state.dropped_events import MAX_EXAMPLES
@@ -42,6 +43,7 @@ async def test_dropped_events_are_reported_until_recovered(tmp_path: Path) -> No
     async with run_unlinked_federation(tmp_path) as federation:
         root = await federation.start_root()
         zone = await federation.start_below(root, "zone", ZONE)
+        await root.write(get_build_key(ZONE), zone.replica.build)
         await zone.write(Key(ZONE, "policies/between", POLICY), policy_pb2.PolicySpec())
         await root.receive_from(zone)
         with contextlib.suppress(JournalError):  # The replica must replay its log.
