@@ -1,4 +1,4 @@
-"""Three-way merge of JSON documents, for "Keep both" in conflicts and for concurrent edits in the console.
+"""Three-way merge of JSON documents, for concurrent edits in the console.
 
 The result contains every change that either side made to the base, unless it reports an overlap. Objects merge by key.
 Lists and scalars, including encrypted secrets, are atomic.
