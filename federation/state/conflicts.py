@@ -23,12 +23,13 @@ from federation.events.merge import (
     Siblings,
     Weight,
     compute_conflict_id,
+    find_differing_siblings,
     find_win_reason,
     write_weight,
 )
 from federation.events.names import format_event_name
 from federation.fields.documents import format_path
-from federation.fields.join import merge_fields
+from federation.fields.join import FieldMerge, merge_fields
 from federation.fields.values import closes_conflict, conflicting_writes, find_merged_writes
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import conflict_pb2
@@ -91,8 +92,14 @@ class ConflictLedger:
         if closed and self._is_covered(key, closed.dots):
             self._remove_unrecorded(closed)
         # The sides of a field conflict are derived from the siblings, and may have the IDs of earlier writes.
-        by_dot = {write.dot: write for write in (siblings if merge_fields(key, siblings, rank) else writes)}
-        if writes and (conflict := self._get_or_create(key, conflict_id, tuple(by_dot))):
+        if writes:
+            self._queue(key, conflict_id, siblings if merge_fields(key, siblings, rank) else writes)
+        if _only_carry(siblings, sides) and find_differing_siblings(key, siblings, rank):
+            self._queue(key, compute_conflict_id(key, tuple(write.dot for write in siblings)), siblings)
+
+    def _queue(self, key: Key, conflict_id: str, writes: Siblings) -> None:
+        by_dot = {write.dot: write for write in writes}
+        if conflict := self._get_or_create(key, conflict_id, tuple(by_dot)):
             conflict.siblings.update((dot, by_dot[dot]) for dot in conflict.dots if dot in by_dot)
 
     def record_resolution(
@@ -198,6 +205,12 @@ class ConflictLedger:
         return [conflict for conflict in self.unrecorded.values() if conflict.is_complete]
 
 
+def _only_carry(siblings: Siblings, sides: Siblings) -> bool:
+    """Returns whether the siblings were written while a conflict was open, and have merged without adding to it."""
+    carried_dots = {side.dot for side in sides}
+    return bool(sides) and all(write.has_overruled and write.dot not in carried_dots for write in siblings)
+
+
 def build_conflict_values(key: Key, writes: Iterable[Write], rank: Rank) -> list[records_pb2.RecordedValue]:
     """Converts the values of a conflict, which must be ordered winner first, to conflict record entries."""
     ranked_writes = [(rank(key, write), write) for write in writes]
@@ -249,6 +262,9 @@ def build_conflict_record(conflict: UnrecordedConflict, rank: Rank, *, resolved:
     key = conflict.key
     writes = tuple(sorted(conflict.siblings.values(), key=lambda write: (rank(key, write), write.dot), reverse=True))
     merge = None if conflict.unavailable - conflict.siblings.keys() else merge_fields(key, writes, rank)
+    is_merge_id = conflict.conflict_id == compute_conflict_id(key, conflict.dots)
+    if merge and is_merge_id and _only_carry(writes, merge.sides):
+        merge = FieldMerge(merge.value)  # The conflict has a record of its own.
     record = records_pb2.ConflictRecord(
         conflict_id=conflict.conflict_id,
         domain=key.domain,

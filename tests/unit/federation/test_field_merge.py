@@ -222,6 +222,14 @@ def test_merge_is_recorded_but_not_open() -> None:
     assert not closes_conflict(pair.write(pair.zone, labels(a="1", b="1", c="1")))
 
 
+def test_merge_beside_an_open_conflict_is_recorded_too() -> None:
+    pair = edit(NODE_SPEC, {}, labels(a="1"), labels(a="2"))
+    pair.write(pair.zone, labels(a="2", b="1"))
+    pair.write(pair.root, labels(a="2", c="1"))
+    assert pair.read() == (labels(a="2", b="1", c="1"), ["labels.a"])
+    assert [(record.merged, record.fields) for record in pair.list_records()] == [(False, ["labels.a"]), (True, [])]
+
+
 def test_write_after_a_merge_identifies_it_for_controllers_that_never_had_both_writes() -> None:
     pair = edit(NODE_SPEC, {}, labels(a="1"), labels(b="1"))
     [due] = pair.root.state.conflicts.ready_to_record()
