@@ -14,6 +14,7 @@ from federation.state.state import FederationState
 from federation.sync.backoff import Backoff
 from federation.sync.child_limits import ChildBudget
 from federation.sync.settings import PeerRole
+from federation.writes.domains import full_autonomy
 from federation.writes.proposal import BuiltCommit, Proposal
 from federation.writes.signing_blocked import check_signing_key
 from souverix.internal.v1 import event_pb2, records_pb2
@@ -466,6 +467,8 @@ class Fleet:
                 term=1,
                 since=[1],
                 controller=root.name,
+                # The root then edits concurrently with downstream masters-of-record.
+                autonomy=None if root.build is None else full_autonomy(),
             ),
             key=records_pb2.KeyGrant(
                 controller=root.name,

@@ -12,6 +12,7 @@ from unittest.mock import patch
 
 import controller.fleet.recovery as recovery_module
 import controller.fleet.revisions.history as revision_history
+import controller.fleet.revisions.merges as revision_merges
 import controller.pki.storage_cipher as cipher_module
 import federation.fields.join as join_module
 import federation.state.batch_applier as progress_module
@@ -298,6 +299,7 @@ def _trust_pruned_batches(original: Callable[..., Any]) -> Callable[..., Any]:
 #: Bugs that only remove a second protection, and are never planted alone.
 _COMPANION_BUGS = {
     "losers-not-repeated": PlantedBug("I2", state_module, "is_cited", _always(True)),
+    "revisions-unmerged": PlantedBug("I46", revision_merges, "_is_latest_outdated", _always(False)),
     "ancestor-keys-unchecked": PlantedBug("I11", AncestorKeys, "admit", _always(True), "versions-refused"),
 }
 
@@ -404,7 +406,7 @@ PLANTED: dict[str, PlantedBug] = {
     "whole-value-wins": PlantedBug("I46", state_module, "read_value", field_bugs.pick_whole_value),
     "replaced-changes-return": PlantedBug("I46", join_module, "_find_survivors", field_bugs.keep_replaced_changes),
     "protections-ranked": PlantedBug("I46", join_module, "find_protection", _always(None)),
-    "one-side-delivered": PlantedBug("I46", revision_history, "find_sidelined", _always(set())),
+    "one-side-delivered": PlantedBug("I46", revision_history, "merge_fields", _always(None), "revisions-unmerged"),
     "never-resent": PlantedBug("I15", Outbox, "reposition", _always(None)),
     "never-judged-again": PlantedBug("I15", BatchApplier, "advance", _leave_blocked),
 }

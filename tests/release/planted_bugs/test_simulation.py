@@ -96,6 +96,8 @@ def test_planted_bug_is_detected_by_its_invariant(name: str, monkeypatch: pytest
     monkeypatch.setattr("tests.simulation.fleet.WITH_ROLLOUTS", 0.0)
     monkeypatch.setattr("tests.simulation.fleet.SIZES", (3, 4, 4, 5))
     monkeypatch.setattr("tests.simulation.declared_domains.WITH_DECLARED_DOMAINS", float(invariant == "I45"))
+    monkeypatch.setattr("tests.simulation.fields.builds.WITH_BUILDS", float(invariant == "I46"))
+    monkeypatch.setattr("tests.simulation.rollouts.play.WITH_MERGES", 1.0)
     if name == "terms-unchecked":
         # Only a transfer that depends on a missing transfer has to wait.
         monkeypatch.setattr("tests.simulation.mix.MAX_TRANSFERS", 60)
@@ -111,7 +113,7 @@ def test_planted_bug_is_detected_by_its_invariant(name: str, monkeypatch: pytest
     if invariant in ("I43", "I44"):
         monkeypatch.setattr("tests.simulation.rollouts.play.WITH_LOST_RELEASES", 1.0)
     play = simulate_disaster if invariant in DISASTER_INVARIANTS else simulate
-    if invariant in ROLLOUT_INVARIANTS:
+    if invariant in ROLLOUT_INVARIANTS or name == "one-side-delivered":
         play = simulate_rollouts
     if invariant in THEFT_INVARIANTS:
         play = simulate_theft

@@ -67,7 +67,7 @@ WITH_LOST_RELEASES = 0.3
 WITH_INTERRUPTED_SOAK = 0.5
 
 #: Among the fleets that stamp their writes, the share in which both sides of a partition edit a policy.
-WITH_MERGES = 0.5
+WITH_MERGES = 0.4
 
 #: After how many minutes a new window opens or a new freeze ends. The fleet comes to rest long before.
 RESTRICTION_MINUTES = (10, 10, 20)
