@@ -105,7 +105,9 @@ class Clients:
     def _edit_fields(self, domain: str) -> None:
         """Edits one resource at the domain's controller and at an ancestor, which is concurrent during a partition."""
         rng, own = self._world.rng, self._fleet.controller_of_domain[domain]
-        aspect, subject, permission, edits = rng.choice(self._resources)
+        # The simulated releases have no artifacts, so an enforced supply policy would rightly hold every rollout.
+        resources = [e for e in self._resources if self._fleet.rollouts is None or e.aspect != "supply_policy"]
+        aspect, subject, permission, edits = rng.choice(resources)
         for controller in (own, rng.choice(self._ancestors(own))):
             self._count += 1
             self._fleet.history.figures.field_edits += 1

@@ -48,7 +48,8 @@ def is_lagging(build: Build | None, level: int) -> bool:
 
 def is_unpublished(state_view: StateView, domain: str, build: Build | None) -> bool:
     """Returns whether the controller of `domain` can and must publish `build`, which is None if not yet known."""
-    is_member = domain in get_authority_table(state_view).records
+    record = get_authority_table(state_view).records.get(domain)
+    is_member = record is not None and bool(record.controller)
     # The parent's record is not enough, because 0.1.0 reads only a controller's own.
     return build is not None and is_member and _find_latest(_list_published(state_view, domain)) != _normalize(build)
 
