@@ -225,14 +225,17 @@ class Join:
         if all(_is_same(candidate.value, survivors[0].value) for candidate in survivors[1:]):
             return survivors, [], False
         ranked = sorted(survivors, key=lambda candidate: self._get_order(candidate.change), reverse=True)
-        distinct_dots = {change.dot for change in drop_repeated_requests(candidate.change for candidate in ranked)}
-        ranked = [candidate for candidate in ranked if candidate.change.dot in distinct_dots]
         values = [candidate.value for candidate in ranked]
         protection = find_protection(self._key.aspect, path)
         allowed = protection(values) if protection else values
+        is_protection = len(allowed) < len(values)
+        # Two executions of a request can confirm different roles, and the protection must see both.
+        if not is_protection:
+            distinct_dots = {change.dot for change in drop_repeated_requests(candidate.change for candidate in ranked)}
+            ranked = [candidate for candidate in ranked if candidate.change.dot in distinct_dots]
         winners = [candidate for candidate in ranked if allowed and _is_same(candidate.value, allowed[0])]
         overruled = [candidate for candidate in ranked if not (allowed and _is_same(candidate.value, allowed[0]))]
-        return winners, overruled, len(allowed) < len(values)
+        return winners, overruled, is_protection
 
     def _merge_removals(self) -> None:
         """Keeps the stamps of the fields that no sibling has, because other sides may still have them."""

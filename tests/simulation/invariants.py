@@ -18,6 +18,7 @@ from federation.state.name_collisions import is_blocked_by_collision
 from federation.state.state import FederationState
 from federation.writes.pending_records import conflicts_to_record
 from tests.simulation.digests import check_peers_verify
+from tests.simulation.fields.checks import check_state
 from tests.simulation.fleet import Controller, Fleet, leader_of
 from tests.simulation.history import SHARED_IDS, Tenure, get_execution, identify
 from tests.simulation.keys import ROOT, VERIFIER
@@ -49,6 +50,8 @@ def check(fleet: Fleet) -> None:
     if fleet.declared is not None:
         fleet.declared.check()
     _check_merge(fleet, states, stored)
+    for member in fleet.members:
+        check_state(fleet.history, states[member.name])
     _check_deletions(fleet, root)
     _check_durability(fleet)
     check_losses(fleet)
@@ -319,14 +322,14 @@ def _check_merge(fleet: Fleet, states: dict[str, FederationState], stored: Store
 
 
 def _follows_outdated_merge(write: Write, writes: Iterable[Write]) -> bool:
-    """Returns whether a write follows an automatic merge, one of whose values a concurrent write has replaced too.
+    """Returns whether a write follows an automatic merge, one of whose values another write may have replaced first.
 
-    The master-of-record may never have had these values together. It then records the merge of their successors.
+    The master-of-record then never has these values together, and records only the merges of their successors.
     """
     return not closes_conflict(write) and any(
         covers(other.context, dot)
         for other in writes
-        if not (other is write or covers(other.context, write.dot))
+        if other.origin != write.origin or other.sequence < write.sequence
         for dot in write.resolves
     )
 

@@ -56,7 +56,7 @@ class ObservedState(FederationState):
         """Applies a commit, and checks the resulting digests and values."""
         applied = super().apply(offset, commit, prepared_batches)
         self._history.digests.check_commit(self, applied, self._removed)
-        check_commit(self._history.fields, self, applied)
+        check_commit(self._history, self, applied)
         for domain in sorted(self._joined) if applied.authority_changed else ():
             if (record := self.authority.get_record(domain)) is not None and record.awaits_controller:
                 raise InvariantViolated("I45", f"{self.controller} has the join of {domain}, but still waits for it")

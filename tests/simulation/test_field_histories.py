@@ -1,4 +1,4 @@
-"""I46 finds bugs in the merge by field, and holds in the histories that have violated it."""
+"""A node keeps both of two concurrent changes, and I46 finds bugs in the merge by field."""
 
 import pytest
 

@@ -19,28 +19,45 @@ from tests.simulation.fields.ledger import (
     flatten,
     list_last_changes,
 )
+from tests.simulation.history import History
 from tests.simulation.world import InvariantViolated
 
 ROLE = ("role",)
 
 
-def check_commit(ledger: FieldLedger, state: FederationState, applied: AppliedCommit) -> None:
-    """Raises `InvariantViolated` if a value that a commit has touched lacks a change."""
+def check_commit(history: History, state: FederationState, applied: AppliedCommit) -> None:
+    """Raises `InvariantViolated` if a value that a commit has touched lacks a change.
+
+    After an undetected rollback, one ID stands for two events until the fork is repaired. The keys of such a stream are
+    checked only at rest.
+    """
     for key in applied.select_keys(*MERGED_ASPECTS):
-        siblings, value = state.siblings(key), state.winner(key)
-        if value is None or not ledger.can_merge(key, siblings):
-            continue
-        edits = ledger.list_known(key, siblings)
-        if key.aspect == "role_binding" and exists(state, key.domain, key.subject):
+        if not any((stream.domain, stream.lane) == (key.domain, key.aspect.lane) for stream, _ in history.rewritten):
+            _check_key(history.fields, state, key)
+
+
+def check_state(history: History, state: FederationState) -> None:
+    """Raises `InvariantViolated` if any value of a controller at rest lacks a change."""
+    for key in (key for key, siblings in state.table.items() if siblings and key.aspect in MERGED_ASPECTS):
+        _check_key(history.fields, state, key)
+
+
+def _check_key(ledger: FieldLedger, state: FederationState, key: Key) -> None:
+    siblings, value = state.siblings(key), state.winner(key)
+    if value is None or not ledger.can_merge(key, siblings):
+        return
+    edits = ledger.list_known(key, siblings)
+    if key.aspect == "role_binding":
+        if exists(state, key.domain, key.subject):
             _check_grants(state, key, edits)
-        elif key.aspect != "role_binding" and (edits, value.raw) not in ledger.checked_values:
-            ledger.checked_values.add((edits, value.raw))
-            fields = flatten(value.body())
-            for path in sorted(set(fields).union(*(edit.fields for edit in edits))):
-                if expected := explain_undone_change(edits, path, fields.get(path)):
-                    raise InvariantViolated(
-                        "I46", f"{state.controller} reads {fields.get(path)} in {path} of {key}, not {expected}"
-                    )
+    elif (edits, value.raw) not in ledger.checked_values:
+        ledger.checked_values.add((edits, value.raw))
+        fields = flatten(value.body())
+        for path in sorted(set(fields).union(*(edit.fields for edit in edits))):
+            if expected := explain_undone_change(edits, path, fields.get(path)):
+                raise InvariantViolated(
+                    "I46", f"{state.controller} reads {fields.get(path)} in {path} of {key}, not {expected}"
+                )
 
 
 def _check_grants(state: FederationState, key: Key, edits: Collection[FieldEdit]) -> None:
@@ -50,7 +67,9 @@ def _check_grants(state: FederationState, key: Key, edits: Collection[FieldEdit]
     role_changes = list_last_changes(edits, ROLE)
     granted_roles = {change.fields[ROLE] for change in role_changes}
     lowest = min(ROLES.index(options_pb2.Role.Value(str(role))) for role in granted_roles)
-    may_be_less = any(edit.sets(ROLE) and edit.is_concurrent_in(edits) for edit in edits)
+    may_be_less = any(
+        any(change.sets(ROLE) for change in (edit, *edit.repeats)) and edit.is_concurrent_in(edits) for edit in edits
+    )
     for member in MEMBERS:
         level = sum(grants.has_role(Principal(member), Role(role), key.domain) for role in ROLES) - 1
         is_member = level >= 0

@@ -1,13 +1,13 @@
 """Records which fields each write has changed, and what its writer had seen. It reads no stamps."""
 
 from collections.abc import Collection, Hashable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from google.protobuf.json_format import MessageToDict
 
 from federation.events.codec import Write
-from federation.events.identifiers import Key
+from federation.events.identifiers import Dot, Key
 from souverix.v1.lifecycle_pb2 import LifecycleState
 
 #: The aspects that merge by field.
@@ -34,6 +34,7 @@ type Fields = dict[Path, Hashable]
 class FieldEdit:
     """One write."""
 
+    dot: Dot
     description: str
     fields: Fields
     #: The fields that differ from the value that the writer had read. None: the write replaces the whole value.
@@ -41,6 +42,8 @@ class FieldEdit:
     is_stamped: bool
     #: The writes that the writer had seen, directly or indirectly.
     past: frozenset[FieldEdit]
+    #: For a reappended copy: the earlier writes of its stream. If the repair has dropped them, it repeats their changes.
+    repeats: tuple[FieldEdit, ...] = ()
 
     def sets(self, path: Path) -> bool:
         """Returns whether the write has changed a field or a part of it, or removed an object that contains it."""
@@ -65,13 +68,14 @@ class FieldLedger:
         #: The values that have passed the check, each with the writes that it results from.
         self.checked_values: set[tuple[frozenset[FieldEdit], bytes]] = set()
         self._edits: dict[Hashable, FieldEdit] = {}
-        self._edits_by_event: dict[tuple[Key, bytes], FieldEdit] = {}
+        self._edits_by_event: dict[tuple[Key, Dot, bytes], FieldEdit] = {}
 
     def record(self, key: Key, write: Write, read: Write | None, seen: Collection[Write], *, is_stamped: bool) -> None:
         """Records a write whose writer has `read` the value of the concurrent writes `seen`."""
         fields, before = flatten(write.body()), flatten(read.body()) if read else {}
         changed = frozenset(path for path in fields | before if fields.get(path) != before.get(path))
         self._edits[_identify(key, write)] = FieldEdit(
+            write.dot,
             f"{write.request_id or write.hlc} at {write.origin.controller}",
             fields,
             changed if is_stamped and self.can_merge(key, seen) else None,
@@ -86,12 +90,22 @@ class FieldLedger:
     def list_known(self, key: Key, siblings: Iterable[Write]) -> frozenset[FieldEdit]:
         """Returns a key's current writes, and all writes that they have superseded."""
         edits = [self._find(key, write) for write in siblings]
+        # A writer may have seen only the reappended copy of a write, whose original another controller still has.
+        edits = [_reappend(e, e.dot) if any(e in other.past for other in edits) else e for e in edits]
         return frozenset(edits).union(*(edit.past for edit in edits))
 
     def _find(self, key: Key, write: Write) -> FieldEdit:
-        if (key, write.raw) not in self._edits_by_event:
-            self._edits_by_event[key, write.raw] = self._edits[_identify(key, write)]
-        return self._edits_by_event[key, write.raw]
+        event = (key, write.dot, write.raw)
+        if event not in self._edits_by_event:
+            edit = self._edits[_identify(key, write)]
+            self._edits_by_event[event] = edit if edit.dot == write.dot else _reappend(edit, write.dot)
+        return self._edits_by_event[event]
+
+
+def _reappend(original: FieldEdit, dot: Dot) -> FieldEdit:
+    """Returns the copy that a repair has appended. A writer that had seen only the original has not seen the copy."""
+    repeats = tuple(edit for edit in original.past if edit.dot.origin == original.dot.origin)
+    return replace(original, dot=dot, past=original.past | {original}, repeats=repeats)
 
 
 def _identify(key: Key, write: Write) -> Hashable:
@@ -141,6 +155,13 @@ def _list_protective(name: str, values: list[Any]) -> list[Any]:
 def explain_undone_change(edits: Collection[FieldEdit], path: Path, value: Hashable) -> str:
     """Returns the changes that a field's `value` undoes, or an empty string if `edits` allow that value."""
     changes = list_last_changes(edits, path)
+    copies = [
+        edit
+        for edit in edits
+        if any(earlier.sets(path) for earlier in edit.repeats) and not any(edit in change.past for change in changes)
+    ]
+    if value in [copy.fields.get(path) for copy in copies]:
+        return ""
     if any(change.removes_parent(path) and change.is_concurrent_in(edits) for change in changes):
         return ""  # An edit can overrule the removal, and then keeps the whole object.
     if all(change.changed is not None for change in changes):

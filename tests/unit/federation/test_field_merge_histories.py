@@ -146,6 +146,18 @@ def test_new_member_gets_nothing_while_the_role_is_contested(story: Story, was_m
     story.assert_everywhere(BINDING, {role: "ROLE_VIEWER", bob: None}, {role, bob})
 
 
+def test_request_that_is_executed_twice_grants_only_the_common_role(story: Story) -> None:
+    for writer, role in ((story.site, "ROLE_OPERATOR"), (story.root, "ROLE_DOMAIN_ADMIN")):
+        story.edit(writer, BINDING, {("role",): role})
+        body = BINDING.require(writer.state)
+        body.members.append("user:bob")
+        writer.submit(
+            lambda p, body=body: p.write(*BINDING, body, principal="user:a", request_id="r1", request_digest=bytes(8))
+        )
+
+    story.assert_everywhere(BINDING, {("role",): "ROLE_OPERATOR"}, {("role",)})
+
+
 def test_stamps_do_not_grow_with_repeated_conflicts(story: Story) -> None:
     sizes = []
     for number in range(12):
