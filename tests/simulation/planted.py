@@ -418,6 +418,6 @@ def plant_bug(name: str) -> Iterator[PlantedBug]:
     bug = (PLANTED | _COMPANION_BUGS)[name]
     replaced = patch.object(bug.owner, bug.name, bug.replacement(getattr(bug.owner, bug.name)))
     # Other runs of the same seed have the same writes, and must not share their cached merges.
-    own_cache = patch.object(join_module, "_cache", OrderedDict())
+    own_cache = patch.object(join_module, "_cache", OrderedDict[Any, Any]())
     with plant_bug(bug.beside) if bug.beside else nullcontext(), replaced, own_cache:
         yield bug

@@ -6,15 +6,16 @@ from typing import Any
 
 from google.protobuf.json_format import MessageToDict
 
+from federation.events import aspects
 from federation.events.codec import Write
-from federation.events.identifiers import Dot, Key
+from federation.events.identifiers import Aspect, Dot, Key
 from souverix.v1.lifecycle_pb2 import LifecycleState
 
 #: The aspects that merge by field.
-MERGED_ASPECTS = frozenset(
+MERGED_ASPECTS: frozenset[Aspect] = frozenset(
     {
-        *("policy", "node_spec", "desired_state", "domain_spec"),
-        *("role_binding", "supply_policy", "attestation_policy", "lifecycle"),
+        *(aspects.POLICY, aspects.NODE_SPEC, aspects.DESIRED_STATE, aspects.DOMAIN_SPEC),
+        *(aspects.ROLE_BINDING, aspects.SUPPLY_POLICY, aspects.ATTESTATION_POLICY, aspects.LIFECYCLE),
     }
 )
 
@@ -42,7 +43,7 @@ class FieldEdit:
     is_stamped: bool
     #: The writes that the writer had seen, directly or indirectly.
     past: frozenset[FieldEdit]
-    #: For a reappended copy: the earlier writes of its stream. If the repair has dropped them, it repeats their changes.
+    #: For a reappended copy: the earlier writes of its stream, whose changes it repeats if the repair dropped them.
     repeats: tuple[FieldEdit, ...] = ()
 
     def sets(self, path: Path) -> bool:

@@ -9,6 +9,7 @@ from federation.events.aspects import EXISTENCE, POLICY, ROLE_BINDING, SUPPLY_PO
 from federation.events.identifiers import Key
 from federation.fields.stamps import MAX_REMOVALS, MAX_STAMPS
 from federation.writes.lost_changes import write_deletion_conflicts
+from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import last_valid_position, streams_in_subtree
 from souverix.internal.v1 import records_pb2
 from tests.support.fakes.memory_controller import MemoryController
@@ -147,13 +148,14 @@ def test_new_member_gets_nothing_while_the_role_is_contested(story: Story, was_m
 
 
 def test_request_that_is_executed_twice_grants_only_the_common_role(story: Story) -> None:
+    def add_member(proposal: Proposal) -> None:
+        body = BINDING.require(proposal)
+        body.members.append("user:bob")
+        proposal.write(*BINDING, body, principal="user:a", request_id="r1", request_digest=bytes(8))
+
     for writer, role in ((story.site, "ROLE_OPERATOR"), (story.root, "ROLE_DOMAIN_ADMIN")):
         story.edit(writer, BINDING, {("role",): role})
-        body = BINDING.require(writer.state)
-        body.members.append("user:bob")
-        writer.submit(
-            lambda p, body=body: p.write(*BINDING, body, principal="user:a", request_id="r1", request_digest=bytes(8))
-        )
+        writer.submit(add_member)
 
     story.assert_everywhere(BINDING, {("role",): "ROLE_OPERATOR"}, {("role",)})
 

@@ -1,6 +1,7 @@
 """Random histories of concurrent edits give the values and conflicts that an independent model predicts."""
 
 from collections import Counter
+from collections.abc import Callable
 from random import Random
 
 import hypothesis
@@ -36,7 +37,8 @@ class RandomHistory:
         if rng.random() < 0.8:  # Otherwise, several controllers may create the resource.
             self._edit(self._controllers[0], count=6)
             chain.sync()
-        steps = {self._edit: 20, self._deliver: 16, self._catch_up: 5, self._repeat: 2, self._decide: 3}
+        steps: dict[Callable[[MemoryController], None], int] = {self._edit: 20, self._repeat: 2, self._decide: 3}
+        steps |= {self._deliver: 16, self._catch_up: 5}
         steps |= {self._partition: 2, self._skew_clock: 2, self._transfer: 1, self._change_strategy: 1}
         for step in rng.choices(list(steps), list(steps.values()), k=STEPS):
             self._now_ms += rng.choice((0, 1, 1000))

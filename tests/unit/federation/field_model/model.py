@@ -16,7 +16,7 @@ OBJECT = "object"
 ROLE = ("role",)
 
 #: The roles that each role includes.
-INCLUDED_ROLES = {
+INCLUDED_ROLES: dict[str | None, set[str | None]] = {
     None: {None},
     "ROLE_VIEWER": {None, "ROLE_VIEWER"},
     "ROLE_OPERATOR": {None, "ROLE_VIEWER", "ROLE_OPERATOR"},
@@ -30,7 +30,7 @@ PROTECTIVE_IF_SET = {
     *("requires_approval", "closed", "requirements", "pinned_registers"),
 }
 PROTECTIVE_IF_UNSET = {"members", "signers", "allow_unknown_severity"}
-STRICTNESS = {
+STRICTNESS: dict[str, list[Any]] = {
     "enforcement": [None, "ENFORCEMENT_MODE_OFF", "ENFORCEMENT_MODE_WARN", "ENFORCEMENT_MODE_ENFORCE"],
     "on_failure": [None, "FAILURE_ACTION_NOTHING", "FAILURE_ACTION_ATTENTION", "FAILURE_ACTION_QUARANTINE"],
     "severity_limit": [None, "VULNERABILITY_SEVERITY_HIGH", "VULNERABILITY_SEVERITY_LOW"],
