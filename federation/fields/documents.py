@@ -29,6 +29,14 @@ from souverix.v1.lifecycle_pb2 import LifecycleState
 type Path = tuple[str, ...]
 type Document = dict[Path, Any]
 
+
+class Settings(dict[Path, Any]):
+    """One level of a configuration. Unlike other objects, it is removed by removing each of its fields.
+
+    Clients drop a level together with its last key, which must not overrule a key that another side has added.
+    """
+
+
 #: The aspects whose writes carry stamps. All other values are replaced as a whole.
 STAMPED_ASPECTS: Final[frozenset[Aspect]] = frozenset(
     {
@@ -78,17 +86,21 @@ _SETS: Final[dict[str, Callable[[Any], str]]] = {
 
 _OBJECTS: Final = frozenset({"ComponentSpec", "RolloutStrategy", "QuarantineRules", "Struct"})
 
-#: Messages that only group fields, so that an empty message equals an unset one.
+#: Messages that only group fields. Such a message is itself a field only while it is set and empty, which can matter:
+#: empty constraints replace the inherited ones.
 _GROUPS: Final = frozenset({"Constraints", "DriftRules", "HardwareIdentity", "RedundancyGroups"})
+
+#: The name of that field. It sorts after the group's other fields, whose removal would otherwise unset the group again.
+_EMPTY: Final = "~empty"
 
 
 def to_document(message: Any) -> Document:
     """Returns the fields of a resource or an object. The result refers to parts of `message`."""
     if isinstance(message, Struct):
-        return {
-            (name,): to_document(value.struct_value) if value.HasField("struct_value") else value
+        return Settings(
+            ((name,), to_document(value.struct_value) if value.HasField("struct_value") else value)
             for name, value in message.fields.items()
-        }
+        )
     if isinstance(message, LifecycleState):
         return {LIFECYCLE_PATH: message}
     document: Document = {}
@@ -111,7 +123,9 @@ def _get_splitter(field: FieldDescriptor) -> Callable[[Any], Document]:
             return lambda elements: {(name, name_element(element)): element for element in elements}
         return lambda elements: {(name,): list(elements)}
     if _is_one_of(_GROUPS, message_type):
-        return lambda group: {(name, *path): value for path, value in to_document(group).items()}
+        return lambda group: (
+            {(name, *path): value for path, value in to_document(group).items()} or {(name, _EMPTY): True}
+        )
     if _is_one_of(_OBJECTS, message_type):
         return lambda value: {(name,): to_document(value)}
     return lambda value: {(name,): value}
@@ -119,7 +133,7 @@ def _get_splitter(field: FieldDescriptor) -> Callable[[Any], Document]:
 
 def is_object(value: Any) -> TypeIs[Document]:
     """Returns whether a value in a document is a nested document."""
-    return type(value) is dict
+    return isinstance(value, dict)
 
 
 def iter_paths(path: Path, value: Any) -> Iterator[Path]:
@@ -158,12 +172,24 @@ def copy_field(target: Any, source: Any, path: Path) -> None:
         copy_field(target.fields[name].struct_value, nested, rest)
     elif isinstance(target, Struct):
         _copy_entry(target.fields, source.fields, name)
+    elif _is_one_of(_GROUPS, target.DESCRIPTOR.fields_by_name[name].message_type):
+        _copy_grouped_field(target, source, name, rest)
     elif not rest:
         target.ClearField(name)
         if not target.DESCRIPTOR.fields_by_name[name].has_presence or source.HasField(name):
             target.MergeFrom(type(target)(**{name: getattr(source, name)}))
     else:
         _copy_part(target.DESCRIPTOR.fields_by_name[name], getattr(target, name), getattr(source, name), rest)
+
+
+def _copy_grouped_field(target: Any, source: Any, name: str, path: Path) -> None:
+    """Like `copy_field`, within the group `name`. An emptied group is unset, unless it is empty in `source`."""
+    if path != (_EMPTY,):
+        copy_field(getattr(target, name), getattr(source, name), path)
+    if source.HasField(name) and not getattr(source, name).ListFields():
+        getattr(target, name).SetInParent()
+    elif not getattr(target, name).ListFields():
+        target.ClearField(name)
 
 
 def _copy_part(field: FieldDescriptor, target: Any, source: Any, path: Path) -> None:

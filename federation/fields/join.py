@@ -34,6 +34,7 @@ from federation.fields.documents import (
     STAMPED_ASPECTS,
     Document,
     Path,
+    Settings,
     copy_field,
     digest_path,
     is_object,
@@ -174,6 +175,8 @@ class Join:
         survivors = _find_survivors(offers)
         if self._role_changes and is_within(path, MEMBERS_PATH):
             survivors += self._list_withheld_grants(offers, survivors)
+        if any(isinstance(survivor.value, Settings) for survivor in survivors):
+            survivors = [survivor for survivor in survivors if survivor.value is not None]
         winners, overruled, is_protection = self._decide(path, survivors)
         value, objects = winners[0].value if winners else None, _find_objects(holders, offers)
         if is_object(value):
@@ -278,7 +281,8 @@ class Join:
         }
 
     def _build_contested_sides(self, repairs: dict[Write, dict[Path, Any]]) -> Siblings:
-        latest = {write.origin: write for write in repairs}
+        # The conflict's ID derives from these changes, so they must not depend on precedence.
+        latest: dict[Origin, Write] = {}
         losses: defaultdict[Origin, dict[Path, Any]] = defaultdict(dict)
         for path, winners, overruled in self._contested:
             for change, _, _ in (*winners, *overruled):
@@ -319,12 +323,17 @@ def _find_survivors(offers: _Offers) -> list[Candidate]:
 
 
 def _find_objects(holders: list[_Holder], offers: _Offers) -> list[_Holder]:
-    """Returns the siblings' versions of a field whose value is an object, also if that version is overruled."""
-    return [
-        holder._replace(document=candidate.value, source=candidate.source)
-        for holder, (_, candidates) in zip(holders, offers, strict=True)
-        if (candidate := next((candidate for candidate in candidates if is_object(candidate.value)), None))
-    ]
+    """Returns the siblings' versions of a field whose value is an object, also if that version is overruled.
+
+    A sibling that lacks a level of `Settings` has an empty version of it, so that its removals count.
+    """
+    versions, empty_versions = [], []
+    for holder, (_, candidates) in zip(holders, offers, strict=True):
+        if candidate := next((candidate for candidate in candidates if is_object(candidate.value)), None):
+            versions.append(holder._replace(document=candidate.value, source=candidate.source))
+        elif all(candidate.value is None for candidate in candidates):
+            empty_versions.append(holder._replace(document={}))
+    return versions + empty_versions if versions and isinstance(versions[0].document, Settings) else versions
 
 
 def _is_same(value: Any, other: Any) -> bool:

@@ -11,7 +11,7 @@ from federation.events import aspects
 from federation.events.identifiers import Aspect
 from federation.fields.documents import LIFECYCLE_PATH, Path
 from federation.fields.roles import includes_role
-from souverix.v1 import lifecycle_pb2
+from souverix.v1 import attestation_pb2, lifecycle_pb2
 
 #: Given the concurrent values of a field, returns those that may win. None stands for a removed or default value.
 #: Precedence decides among them. If none may win, the field is removed.
@@ -50,6 +50,7 @@ _PRESENT: Final = _prefer(lambda value: value is not None)
 _ABSENT: Final = _prefer(lambda value: value is None)
 _HIGHEST: Final = _prefer(lambda value: value or 0)
 _LOWEST_LIMIT: Final = _prefer(lambda value: -(value or float("inf")))
+_STRICTEST_ACTION: Final = _prefer(lambda action: action or attestation_pb2.FAILURE_ACTION_ATTENTION)
 _STRICTEST_FREEZE: Final = _prefer(lambda freeze: -2 if freeze is None else -freeze.allows_local_emergencies)
 
 _CONSTRAINTS: Final[dict[Path, Protection]] = {
@@ -85,7 +86,11 @@ PROTECTIONS: Final[dict[Aspect, dict[Path, Protection]]] = {
         ("allow_unknown_severity",): _ABSENT,
         ("allow_incomplete_scan",): _ABSENT,
     },
-    aspects.ATTESTATION_POLICY: {("rules",): _PRESENT, ("pinned_registers", _ANY): _PRESENT, ("on_failure",): _HIGHEST},
+    aspects.ATTESTATION_POLICY: {
+        ("rules",): _PRESENT,
+        ("pinned_registers", _ANY): _PRESENT,
+        ("on_failure",): _STRICTEST_ACTION,
+    },
     aspects.LIFECYCLE: {LIFECYCLE_PATH: _select_quarantine},
 }
 

@@ -116,6 +116,8 @@ def to_json_path(key: Key, path: Path) -> str:
             segments += path[index:]
             break
         is_map_key = message.GetOptions().map_entry
+        if not (is_map_key or name in message.fields_by_name):  # The path stands for an empty message.
+            break
         field = message.fields_by_name["value" if is_map_key else name]
         segments.append(name if is_map_key else field.json_name)
         message = field.message_type

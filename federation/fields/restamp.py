@@ -7,7 +7,7 @@ Some changes also count as changes to a related field, so that a concurrent chan
 - A change to a binding's members confirms its role. See `protections.py`.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from typing import Any, NamedTuple
 
 from federation.events.aspects import ROLE_BINDING
@@ -15,6 +15,7 @@ from federation.events.identifiers import Key
 from federation.events.merge import Rank, Siblings, pick_winner
 from federation.fields.documents import (
     Path,
+    Settings,
     digest_path,
     is_object,
     is_within,
@@ -49,14 +50,17 @@ def stamp_write(key: Key, siblings: Siblings, rank: Rank, body: Any, decides: Co
         value = read_stamped(winner._replace(has_overruled=False)) or read_unstamped(winner)
     else:
         value = join.value
-    contested_paths = [conflict.path for conflict in join.conflicts] if join else []
-    for path in contested_paths:
-        if any(is_within(path, decided) for decided in decides):
-            _decide(value, path)
     document = to_document(body)
-    for path, old, new in iter_differences(value.document, document):
+    differences = list(iter_differences(value.document, document))
+    if join and join.conflicts:
+        decided = {*decides, *(path for path, old, new in differences if not (is_object(old) and is_object(new)))}
+        for conflict in join.conflicts:
+            if any(conflict.path[:length] in decided for length in range(len(conflict.path) + 1)):
+                _decide(value, conflict.path)
+    value.document = document
+    for path, old, new in differences:
         if not (is_object(old) and is_object(new)):
-            _replace(value, path, old, new, contested_paths)
+            _replace(value, path, old, new)
         elif digest_path(path) not in value.overruled:  # A new stamp could rank lower, and hand the win to the removal.
             value.changes[digest_path(path)] = (OWN_CHANGE,)
         if key.aspect == ROLE_BINDING and is_within(path, MEMBERS_PATH) and ROLE_PATH in document:
@@ -74,17 +78,16 @@ def _decide(value: StampedValue, path: Path) -> None:
     value.changes[digest] = (OWN_CHANGE,)
 
 
-def _replace(value: StampedValue, path: Path, old: Any, new: Any, contested_paths: Sequence[Path]) -> None:
+def _replace(value: StampedValue, path: Path, old: Any, new: Any) -> None:
     """Records that the new write replaces or removes a field, with everything within it."""
-    for contested_path in contested_paths:
-        if is_within(contested_path, path):
-            _decide(value, contested_path)
     _forget_contents(value, path, old)
     for digest in map(digest_path, iter_paths(path, new)):
         value.changes[digest] = (OWN_CHANGE,)
         value.removed.discard(digest)
     if new is None:
-        value.removed.add(digest_path(path))
+        for digest in map(digest_path, iter_paths(path, old) if isinstance(old, Settings) else (path,)):
+            value.changes[digest] = (OWN_CHANGE,)
+            value.removed.add(digest)
 
 
 def _forget_contents(value: StampedValue, path: Path, old: Any) -> None:

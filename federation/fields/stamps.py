@@ -15,14 +15,16 @@ from google.protobuf.message import DecodeError
 
 from federation.events.aliases import find_alias
 from federation.events.causality import has_seen
+from federation.events.clock import ms_to_hlc
 from federation.events.codec import Write, as_write, context_from_messages, dot_to_message
 from federation.events.identifiers import Dot, Origin
-from federation.events.invalid_values import remove_invalid
-from federation.fields.documents import Document, Path, copy_field, digest_path, is_object, to_document
+from federation.events.invalid_values import MAX_SECONDS, remove_invalid
+from federation.fields.documents import Document, Path, copy_field, digest_path, is_object, iter_paths, to_document
 from souverix.internal.v1.event_pb2 import Event, FieldStamps
 
-#: Number of removed fields that keep their stamps, in addition to those of the latest removal. A removal without a
-#: stamp still replaces what its writer had seen, but loses to a concurrent change of that field without a conflict.
+#: Number of removed fields that keep their stamps: those of the latest removal, and those of earlier ones. A removal
+#: without a stamp still replaces what its writer had seen, but loses to a concurrent change without a conflict.
+MAX_LATEST_REMOVALS: Final = 1024
 MAX_REMOVALS: Final = 64
 
 #: Number of writes that keep separate stamps. The fields of older writes are attributed to the latest of those writes.
@@ -30,6 +32,11 @@ MAX_STAMPS: Final = 128
 
 #: An event with more stamps counts as unstamped. No correct writer gets there, and the limit bounds the work per event.
 _MAX_ACCEPTED_STAMPS: Final = 4 * MAX_STAMPS
+
+#: Limits on the values in a stamp, which later writes inherit, and which only a forged stamp exceeds.
+_MAX_HLC: Final = ms_to_hlc(MAX_SECONDS * 1000)
+_MAX_PRINCIPAL_CHARS: Final = 256
+_MAX_TERM_LEVELS: Final = 64
 
 #: Stands for the write that is being drafted, whose ID and precedence inputs are those of its event.
 OWN_CHANGE: Final[Any] = None
@@ -139,8 +146,9 @@ def _decode_change(stamp: FieldStamps.Stamp, write: Write) -> Write:
         return write
     aliases = context_from_messages((stamp.alias,)) if stamp.HasField("alias") else ()
     raw = _RANKING_EVENTS[stamp.last_write_wins, stamp.by_non_master]
-    head = (origin, sequence, stamp.hlc, write.subject, write.aspect, aliases, tuple(stamp.term[:]))
-    return as_write((*head, "", stamp.principal, stamp.unconfirmed, (), raw, b"", False))
+    term, principal = tuple(stamp.term[:_MAX_TERM_LEVELS]), stamp.principal[:_MAX_PRINCIPAL_CHARS]
+    head = (origin, sequence, min(stamp.hlc, _MAX_HLC), write.subject, write.aspect, aliases, term)
+    return as_write((*head, "", principal, stamp.unconfirmed, (), raw, b"", False))
 
 
 def _add_overruled(value: StampedValue, change: Write, overruled: FieldStamps.OverruledValue) -> None:
@@ -167,10 +175,11 @@ def isolate_field(path: Path, candidate: Candidate) -> Candidate:
 
 
 def encode_stamps(value: StampedValue) -> FieldStamps:
-    """Builds the stamps for an event, within `MAX_REMOVALS` and `MAX_STAMPS`. Modifies `value` to meet those limits."""
+    """Builds the stamps for an event, within the limits above. Modifies `value` to meet those limits."""
     if len(value.removed) > MAX_REMOVALS:
         _forget_old_removals(value)
     if len(value.changes) > MAX_STAMPS:
+        _forget_unknown_fields(value)
         _fold_old_changes(value)
     message = FieldStamps()
     stamps: dict[Dot | None, FieldStamps.Stamp] = {}
@@ -218,9 +227,18 @@ def _get_age_order(changes: Iterable[Write]) -> float:
 def _forget_old_removals(value: StampedValue) -> None:
     orders = {digest: _get_age_order(value.changes[digest]) for digest in value.removed - value.overruled.keys()}
     newest = max(orders.values(), default=0)
-    older = sorted(((order, digest) for digest, order in orders.items() if order < newest), reverse=True)
-    for _, digest in older[MAX_REMOVALS:]:
+    ordered = sorted(orders, key=lambda digest: (orders[digest], digest), reverse=True)
+    latest_count = min(sum(order == newest for order in orders.values()), MAX_LATEST_REMOVALS)
+    for digest in ordered[latest_count + MAX_REMOVALS :]:
         value.removed.remove(digest)
+        del value.changes[digest]
+
+
+def _forget_unknown_fields(value: StampedValue) -> None:
+    """Drops the stamps of fields that do not exist. A peer could otherwise pad every later event with them."""
+    losers = (to_document(loser.source) for candidates in value.overruled.values() for loser in candidates)
+    known = {digest_path(path) for document in (value.document, *losers) for path in iter_paths((), document)}
+    for digest in value.changes.keys() - known - value.removed:
         del value.changes[digest]
 
 

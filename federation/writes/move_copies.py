@@ -35,15 +35,9 @@ from federation.state.moves import is_before_cutoff, is_copy_lost, may_have_lost
 from federation.state.state import FederationState
 from federation.writes.domains import effective_conflict_strategy
 from federation.writes.node_chains import ValueReader, get_next_epoch
-from federation.writes.placement import (
-    copy_write,
-    find_late_writes,
-    get_copied_value,
-    get_initial_tags,
-    move_node,
-    translate_context,
-)
+from federation.writes.placement import copy_write, find_late_writes, get_initial_tags, move_node, translate_context
 from federation.writes.proposal import Proposal
+from federation.writes.sibling_copies import list_copies
 from souverix.internal.v1 import aspect_pb2
 from souverix.internal.v1.assignment_pb2 import NodeAssignment
 from souverix.internal.v1.moves_pb2 import DomainMove
@@ -212,9 +206,9 @@ def copy_declarations(proposal: Proposal, move: DomainMove) -> int:
             context = join([*initial_specs, *(((), dot) for dot in context)])
         is_late = move.phase != move_pb2.MOVE_PHASE_COPYING
         siblings = tuple(sibling for sibling in state.siblings(key) if is_before_cutoff(state, move, sibling))
-        body, is_outranked = get_copied_value(state, key, write, siblings)
-        body = rewrite_for_successor(write.body() if body is None else body, move)
-        copy_write(proposal, key, write, new_key, context, demoted=is_late or is_outranked, body=body)
+        for value, body, is_demoted in list_copies(state, key, write, siblings):
+            rewritten = rewrite_for_successor(value.body() if body is None else body, move)
+            copy_write(proposal, key, value, new_key, context, demoted=is_late or is_demoted, body=rewritten)
         move.copied[_stream_key(write)] = max(write.sequence, move.copied[_stream_key(write)])
         count += 1
     return count

@@ -38,7 +38,7 @@ from federation.events.causality import CausalContext, join
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write, context_from_messages, dot_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
-from federation.events.merge import Siblings, context_after, pick_winner
+from federation.events.merge import context_after
 from federation.fields.join import merge_fields
 from federation.fields.provenance import read_provenance
 from federation.rules.authority import AuthorityTable
@@ -48,6 +48,7 @@ from federation.state.name_collisions import has_domain_in_scope
 from federation.state.state import FederationState
 from federation.writes.node_chains import LAST_EPOCH, find_placement_chains, get_next_epoch, placement_chain_id
 from federation.writes.proposal import Proposal
+from federation.writes.sibling_copies import list_copies
 from souverix.internal.v1 import aspect_pb2, assignment_pb2, event_pb2, records_pb2
 from souverix.unknown_fields import serialize_canonical
 from souverix.v1 import connectivity_pb2
@@ -142,17 +143,17 @@ def move_node(
             new_key = Key(new_domain, subject, aspect)
             context = context_after(proposal.siblings(new_key))
             for sibling in siblings:
-                body, demoted = get_copied_value(proposal.state, old_key, sibling, siblings)
-                copy_write(
-                    proposal,
-                    old_key,
-                    sibling,
-                    new_key,
-                    context,
-                    demoted=demoted,
-                    body=body,
-                    known_until_ms=known_until_ms,
-                )
+                for write, body, demoted in list_copies(proposal.state, old_key, sibling, siblings):
+                    copy_write(
+                        proposal,
+                        old_key,
+                        write,
+                        new_key,
+                        context,
+                        demoted=demoted,
+                        body=body,
+                        known_until_ms=known_until_ms,
+                    )
     placement = records_pb2.Placement(
         domain=new_domain,
         epoch=get_next_epoch(old_placement.body().epoch, *_iter_epochs(proposal, subject, old_domain)),
@@ -459,8 +460,8 @@ def repeat_arrival(
         )
         context = context_after(proposal.siblings(new_key))
         for sibling in siblings:
-            body, demoted = get_copied_value(proposal.state, old_key, sibling, siblings)
-            copy_write(proposal, old_key, sibling, new_key, context, demoted=demoted or len(siblings) == 1, body=body)
+            for value, body, demoted in list_copies(proposal.state, old_key, sibling, siblings):
+                copy_write(proposal, old_key, value, new_key, context, demoted=demoted or len(siblings) == 1, body=body)
     assignments = proposal.siblings(Key(new_domain, subject, NODE_ASSIGNMENT))
     placement.assignment_generation = max((value.body().generation for value in assignments), default=0)
     for domain in (new_domain, old_domain):
@@ -493,28 +494,6 @@ def is_fully_processed(state: FederationState, domain: str) -> bool:
         for stream, stream_state in state.streams.items()
         if stream.domain == domain
     )
-
-
-def get_copied_value(state: FederationState, key: Key, write: Write, siblings: Siblings) -> tuple[Message | None, bool]:
-    """Returns the `body` and `demoted` with which `copy_write` must copy one of a key's `siblings` to another domain.
-
-    Stamps refer to the old domain's events, so copies have none, and one whole copy wins. The copies of merged siblings
-    therefore all get the merged value, except that an overruled side keeps its changes and stays in conflict.
-    """
-    merge = merge_fields(key, siblings, state.rank)
-    if merge is None:
-        return None, _is_outranked(state, key, write, siblings)
-    if write.dot == pick_winner(key, siblings, state.rank).dot:
-        return merge.value.body(), False
-    body = next((side for side in merge.sides if side.origin == write.origin), merge.value).body()
-    return body, _is_outranked(state, key, write, siblings)
-
-
-def _is_outranked(state: FederationState, key: Key, write: Write, siblings: Siblings) -> bool:
-    """Returns whether one of `siblings` has a higher term or weight than `write`. Timestamps are ignored."""
-    best_rank = max(state.rank(key, sibling) for sibling in siblings)
-    term, weight, _ = state.rank(key, write)
-    return (term, weight) != (best_rank.term, best_rank.weight)
 
 
 def copy_write(

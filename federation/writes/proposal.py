@@ -31,7 +31,7 @@ from federation.events.codec import (
 from federation.events.identifiers import Aspect, Dot, Identity, Key, Lane, StreamId, as_key
 from federation.events.incarnations import FIRST_INCARNATION
 from federation.events.merge import Siblings, context_after, merge
-from federation.fields.documents import EVERY_FIELD, STAMPED_ASPECTS, Path
+from federation.fields.documents import STAMPED_ASPECTS, Path
 from federation.fields.restamp import stamp_write
 from federation.fields.values import conflicting_writes, find_merged_writes, is_concurrent, read_value
 from federation.rules.key_proofs import sign_endorsement
@@ -291,9 +291,9 @@ class Proposal:
         causal_context = self._build_context(key, siblings, sequence, context)
         stamps, has_overruled = None, False
         if aspect in STAMPED_ASPECTS and context is None and self.may_stamp(domain):
-            if is_concurrent(siblings) and self._is_deleted(domain, subject):
-                decides = EVERY_FIELD  # A new resource inherits no conflict from a deleted one with the same ID.
-            stamps, has_overruled = stamp_write(key, siblings, self.state.rank, body, decides)
+            # A new resource inherits neither stamps nor a conflict from a deleted one with the same ID.
+            edited = () if siblings and self._is_deleted(domain, subject) else siblings
+            stamps, has_overruled = stamp_write(key, edited, self.state.rank, body, decides)
         resolves: CausalContext = ()
         if is_concurrent(siblings) and not has_overruled:
             resolves = self._resolved_dots(key, siblings, causal_context)
@@ -330,9 +330,10 @@ class Proposal:
             has_overruled=has_overruled,
         )
         if len(encoded_event) > MAX_EVENT_BYTES:
+            remedy = "split it, or store large content separately and refer to it by digest"
             raise InvalidWrite(
                 f"the {aspect} of {subject} is too large ({len(encoded_event)} bytes, limit {MAX_EVENT_BYTES}); "
-                "split it, or store large content separately and refer to it by digest"
+                + ("resolve its open conflict first, whose overruled values count too" if has_overruled else remedy)
             )
         try:
             event_pb2.Event.FromString(encoded_event)
@@ -367,8 +368,8 @@ class Proposal:
         return write
 
     def _is_deleted(self, domain: str, subject: str) -> bool:
-        existence = EXISTENCE.read(self.state, domain, subject)
-        return existence is not None and not existence.exists
+        existence = self.state.winner(as_key((domain, subject, EXISTENCE)))
+        return existence is not None and not existence.unchecked_body().exists
 
     def _build_context(
         self, key: Key, siblings: Siblings, sequence: int, context: CausalContext | None

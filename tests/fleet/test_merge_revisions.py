@@ -9,9 +9,9 @@ from controller.features.rollouts import merge_reconciler
 from controller.fleet.revisions.decisions import RolloutId
 from souverix.internal.v1.revisions_pb2 import RolloutDecisionLog
 from souverix.v1.domain_pb2 import TransferAuthorityRequest
-from tests.fleet.divergence import partitioned
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.node_config import delivered_config
+from tests.fleet.partitions import partitioned
 from tests.fleet.runtime import Host
 from tests.fleet.sites import Sites
 from tests.fleet.theft import commit, mark_time, rebuild, revoke
@@ -87,7 +87,7 @@ def test_the_next_leader_writes_the_merge_and_it_has_waves(fleet: Fleet, sites: 
 
     zone.restart()
     sites.wait_until(lambda: configs(nodes) == [MERGED, LOCAL])
-    assert "merge of 2-" in zone.ctl(f"rollout status {POLICY}").out
+    assert "configuration; merge of 2-" in zone.ctl(f"rollout status {POLICY}").out
     sites.wait_until(lambda: configs(nodes) == [MERGED, MERGED])
     assert len(list_revisions(zone)) == 4
 
@@ -215,3 +215,15 @@ def test_a_zone_keeps_its_revision_until_an_upstream_master_of_record_merges(fle
         source.send_bundle(target)
         fleet.advance(seconds=5)
     assert configs(nodes) == [MERGED, MERGED]
+
+
+def test_a_domain_cannot_move_before_its_edits_are_merged(fleet: Fleet, zone: Controller) -> None:
+    fleet.add_controller("region", level="regional")
+    install(fleet, zone)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(merge_reconciler, "is_merge_due", lambda *_: False)
+        with partitioned(fleet, zone):
+            reroute(zone)
+            change_ttl(fleet.root)
+        move = fleet.root.ctl("federation move zone --new-parent region --as moved --yes", code=None)
+    assert "the concurrent edits of policies sip have no merge revision yet" in move.err

@@ -10,6 +10,7 @@ from controller.fleet.assignment.record import find_step_in_progress, read_assig
 from controller.fleet.commands.delivery import DeliveryState, DeliveryTarget
 from controller.fleet.commands.messages import get_delivery_key, get_delivery_state
 from controller.fleet.lifecycle.stages import LifecycleStage, get_lifecycle_stage
+from controller.fleet.revisions.history import histories_in
 from controller.fleet.rollouts.domain_rollouts import domain_rollouts_in
 from controller.fleet.state_view import StateView, exists, summarize_names
 from controller.fleet.trust import trust_on_path
@@ -76,6 +77,12 @@ def find_move_blockers(
         yield (
             f"unfinished rollouts {summarize_names(rollouts, MAX_LISTED_IDS)} would be lost (wait for them, or "
             "abort them)"
+        )
+    # Copies have no stamps, so the successor could not write the merge revision.
+    if policies := [history.policy for history in histories_in(state, source) if history.awaits_merge]:
+        yield (
+            f"the concurrent edits of policies {summarize_names(policies, MAX_LISTED_IDS)} have no merge revision yet "
+            "(wait for it, or resolve their conflicts)"
         )
 
 

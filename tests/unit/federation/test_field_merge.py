@@ -5,6 +5,7 @@ import itertools
 import pytest
 from google.protobuf.json_format import MessageToDict, ParseDict
 
+from federation.errors import InvalidWrite
 from federation.events.aspects import (
     ATTESTATION_POLICY,
     DESIRED_STATE,
@@ -17,14 +18,17 @@ from federation.events.aspects import (
     ROLE_BINDING,
     SUPPLY_POLICY,
 )
-from federation.events.codec import Write
+from federation.events.clock import hlc_to_ms
+from federation.events.codec import Write, dot_to_message
 from federation.events.identifiers import Aspect, Key
+from federation.events.invalid_values import MAX_SECONDS
 from federation.fields.documents import EVERY_FIELD, digest_path
 from federation.fields.join import merge_fields
 from federation.fields.stamps import MAX_REMOVALS, MAX_STAMPS
 from federation.fields.values import closes_conflict, conflicting_writes
 from federation.state.conflicts import build_conflict_record
 from federation.writes.placement import move_node
+from souverix.internal.v1.event_pb2 import FieldStamps
 from souverix.internal.v1.records_pb2 import Existence, Placement
 from tests.support.fakes.memory_controller import MemoryController, child_controller, root_controller
 
@@ -146,6 +150,7 @@ def freeze(**options) -> dict:
             {},
         ),
         (ATTESTATION_POLICY, {}, {"on_failure": "FAILURE_ACTION_QUARANTINE"}, {"on_failure": "FAILURE_ACTION_NOTHING"}),
+        (ATTESTATION_POLICY, {"on_failure": "FAILURE_ACTION_QUARANTINE"}, {}, {"on_failure": "FAILURE_ACTION_NOTHING"}),
         (DOMAIN_SPEC, {}, freeze(), freeze(allows_local_emergencies=True)),
         (POLICY, {"strategy": {}}, {"strategy": {"max_failures": 2}}, {}),
         (LIFECYCLE, phase("ACTIVE"), phase("QUARANTINED"), phase("UPDATING")),
@@ -290,18 +295,6 @@ def test_changes_still_count_after_their_stamps_are_folded(syncs_at: int) -> Non
     assert pair.read()[0] == sip(**values | {"ttl": 2})
 
 
-@pytest.mark.parametrize(("zone_value", "has_conflict"), [(1, False), (3, True)])
-def test_move_copies_the_merged_value(zone_value: int, has_conflict: bool) -> None:
-    pair = edit(DESIRED_STATE, sip(a=1, b=1), sip(a=zone_value, b=2), sip(a=2, b=1))
-    root = pair.root
-    child_controller(root, "other-control", OTHER)
-    root.submit(lambda p: p.write(ZONE, SUBJECT, PLACEMENT, Placement(domain=ZONE, epoch=1), principal="u"))
-    root.submit(lambda p: move_node(p, SUBJECT, ZONE, OTHER, principal="u"))
-    key = pair.key._replace(domain=OTHER)
-    assert MessageToDict(key.read(root.state)) == sip(a=2, b=2)
-    assert (key in root.state.conflicts.open_keys) == has_conflict
-
-
 def test_deciding_every_field_overrules_a_later_concurrent_repetition() -> None:
     pair = edit(NODE_SPEC, labels(a="1"), labels(a="2"), labels(a="3"))
     pair.write(pair.zone, labels(a="2"), decides=EVERY_FIELD)
@@ -311,3 +304,105 @@ def test_deciding_every_field_overrules_a_later_concurrent_repetition() -> None:
 
 def test_field_digest_follows_the_specification() -> None:
     assert digest_path(("labels", "rack")) == 0xDBD65CC2B5D1D99B
+
+
+@pytest.mark.parametrize("is_cleared_first", [True, False])
+def test_cleared_constraints_stay_unset_so_that_inherited_ones_apply(is_cleared_first: bool) -> None:
+    initial = {"constraints": {"requires_online": True}}
+    sides = ({}, initial | {"priority": 1})
+    assert edit(POLICY, initial, *(sides if is_cleared_first else reversed(sides))).read() == ({"priority": 1}, [])
+
+
+@pytest.mark.parametrize("initial", [{}, {"constraints": {"requires_online": True}}])
+def test_empty_constraints_are_a_change(initial: dict) -> None:
+    pair = edit(POLICY, initial, {"constraints": {}}, initial | {"priority": 1})
+    assert pair.read() == ({"constraints": {}, "priority": 1}, [])
+
+
+@pytest.mark.parametrize("is_removed_first", [True, False])
+def test_removing_the_last_nested_key_merges_with_adding_another(is_removed_first: bool) -> None:
+    sides = (sip(ttl=1), sip(ttl=1, log={"level": "debug", "file": "x"}))
+    pair = edit(POLICY, sip(ttl=1, log={"level": "debug"}), *(sides if is_removed_first else reversed(sides)))
+    assert pair.read() == (sip(ttl=1, log={"file": "x"}), [])
+
+
+def test_recreating_a_resource_changes_every_field() -> None:
+    pair = Pair(ROLE_BINDING, binding("VIEWER", "bob"))
+    pair.zone.submit(lambda p: p.write(ZONE, SUBJECT, EXISTENCE, Existence(exists=False), principal="u"))
+    pair.sync()
+    pair.write(pair.zone, binding("VIEWER", "bob"))
+    pair.write(pair.root, binding("DOMAIN_ADMIN", "bob"))
+    assert pair.read() == (binding("VIEWER", "bob"), ["role"])
+
+
+def move(pair: Pair) -> list[dict]:
+    """Moves the node, and returns its value in the new domain, followed by the values that conflict with it."""
+    root, key = pair.root, pair.key._replace(domain=OTHER)
+    pair.sync()
+    child_controller(root, "other-control", OTHER)
+    root.submit(lambda p: p.write(ZONE, SUBJECT, PLACEMENT, Placement(domain=ZONE, epoch=1), principal="u"))
+    root.submit(lambda p: move_node(p, SUBJECT, ZONE, OTHER, principal="u"))
+    value = key.read(root.state)
+    others = [side.body() for side in conflicting_writes(key, root.state.siblings(key), root.state.rank)]
+    return [
+        MessageToDict(body, preserving_proto_field_name=True)
+        for body in (value, *(other for other in others if other != value))
+    ]
+
+
+def test_move_copies_the_merged_value() -> None:
+    assert move(edit(DESIRED_STATE, sip(a=1, b=1), sip(a=1, b=2), sip(a=2, b=1))) == [sip(a=2, b=2)]
+
+
+@pytest.mark.parametrize("is_carried", [False, True])
+def test_move_keeps_an_overruled_change(is_carried: bool) -> None:
+    pair = edit(DESIRED_STATE, sip(a=1, b=1), sip(a=3, b=2), sip(a=2, b=1))
+    if is_carried:
+        pair.write(pair.zone, sip(a=2, b=2))
+    assert move(pair) == [sip(a=2, b=2), sip(a=3, b=2)]
+
+
+def test_move_keeps_a_protection_and_the_later_change_that_it_overruled() -> None:
+    pair = edit(LIFECYCLE, phase("ACTIVE"), phase("QUARANTINED"), phase("UPDATING"))
+    assert move(pair) == [phase("QUARANTINED"), phase("UPDATING")]
+
+
+def test_move_copies_no_invalid_value() -> None:
+    first, second = ({"labels": {f"{prefix}{number}": "v" for number in range(40)}} for prefix in "ab")
+    assert move(edit(NODE_SPEC, {}, first, second)) == [second, first]
+
+
+def forge_stamp(pair: Pair, value: dict, monkeypatch: pytest.MonkeyPatch, **stamp_fields) -> None:
+    """Lets the zone write twice, and attribute the second value to the first write with the given stamp."""
+    first = pair.write(pair.zone, value)
+    stamps = FieldStamps(stamps=[FieldStamps.Stamp(dot=dot_to_message(first.dot), term=first.term, **stamp_fields)])
+    with monkeypatch.context() as patch:
+        patch.setattr("federation.writes.proposal.stamp_write", lambda *_: (stamps, False))
+        pair.write(pair.zone, value)
+
+
+def test_padded_stamps_are_not_inherited(monkeypatch: pytest.MonkeyPatch) -> None:
+    pair = Pair(NODE_SPEC, {})
+    padding = {"fields": range(10_000), "removed_fields": range(10_000, 20_000), "principal": "x" * 50_000}
+    forge_stamp(pair, labels(a="1"), monkeypatch, **padding)
+    pair.sync()
+    assert len(pair.write(pair.root, labels(a="1", b="1")).raw) < 10_000
+
+
+def test_stamp_cannot_have_a_time_that_cannot_be_printed(monkeypatch: pytest.MonkeyPatch) -> None:
+    pair = Pair(NODE_SPEC, {})
+    forge_stamp(pair, labels(a="1"), monkeypatch, hlc=2**64 - 1)
+    pair.write(pair.root, labels(a="2"))
+    pair.sync()
+    [record] = pair.list_records()
+    assert max(hlc_to_ms(value.effective_hlc) for value in record.siblings) <= MAX_SECONDS * 1000
+
+
+def test_write_that_cannot_carry_a_large_conflict_says_so() -> None:
+    initial, first, second = (
+        sip(**{f"key-{number}": value for number in range(3300)}) for value in ("a", "b" * 30, "c" * 30)
+    )
+    pair = edit(POLICY, initial, first, second)
+    with pytest.raises(InvalidWrite, match="resolve its open conflict"):
+        pair.write(pair.zone, second | {"priority": 1})
+    assert closes_conflict(pair.write(pair.zone, first, decides=EVERY_FIELD))

@@ -32,7 +32,7 @@ PROTECTIVE_IF_SET = {
 PROTECTIVE_IF_UNSET = {"members", "signers", "allow_unknown_severity"}
 STRICTNESS: dict[str, list[Any]] = {
     "enforcement": [None, "ENFORCEMENT_MODE_OFF", "ENFORCEMENT_MODE_WARN", "ENFORCEMENT_MODE_ENFORCE"],
-    "on_failure": [None, "FAILURE_ACTION_NOTHING", "FAILURE_ACTION_ATTENTION", "FAILURE_ACTION_QUARANTINE"],
+    "on_failure": ["FAILURE_ACTION_NOTHING", None, "FAILURE_ACTION_QUARANTINE"],
     "severity_limit": [None, "VULNERABILITY_SEVERITY_HIGH", "VULNERABILITY_SEVERITY_LOW"],
     "strategy": [None, OBJECT],
 }
@@ -117,6 +117,11 @@ class View:
         changes = self._list_last_changes(path)
         if any(self._has_overruled_removal(parent, changes) for parent in parents):
             return None
+        if "configuration" in path and any(change.changes[path] == OBJECT for change in changes):
+            # Removing a level of a configuration only removes its keys.
+            changes = [change for change in changes if change.changes[path] is not None]
+        elif "configuration" in path and self._was_removal_ignored(path, changes):
+            return None
         values = [change.changes[path] for change in changes]
         if path[0] == "members" and values and all(values):
             if self._is_withheld(path):
@@ -140,9 +145,15 @@ class View:
         return any(
             edit.is_concurrent_with(removal) and any(_is_within(path, parent) for path in edit.changes)
             for removal in self.edits
-            if removal.changes.get(parent, OBJECT) != OBJECT and not all(removal in change.past for change in changes)
+            if removal.changes.get(parent, OBJECT) not in ((OBJECT, None) if "configuration" in parent else (OBJECT,))
+            if not all(removal in change.past for change in changes)
             for edit in self.edits
         )
+
+    def _was_removal_ignored(self, level: Path, changes: Collection[Edit]) -> bool:
+        """Returns whether a writer has kept a level of a configuration, although it had seen one of these removals."""
+        removals = {change for change in changes if change.changes[level] is None}
+        return any(level in edit.fields and removals & edit.past for edit in self.edits)
 
     def _is_withheld(self, member: Path) -> bool:
         """Returns whether the role is contested, and the last edit of one side in that conflict lacks a member."""
