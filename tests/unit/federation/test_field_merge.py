@@ -22,6 +22,7 @@ from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write, dot_to_message
 from federation.events.identifiers import Aspect, Key
 from federation.events.invalid_values import MAX_SECONDS
+from federation.events.merge import Precedence, Weight
 from federation.fields.documents import EVERY_FIELD, digest_path
 from federation.fields.join import merge_fields
 from federation.fields.stamps import MAX_REMOVALS, MAX_STAMPS
@@ -406,3 +407,22 @@ def test_write_that_cannot_carry_a_large_conflict_says_so() -> None:
     with pytest.raises(InvalidWrite, match="resolve its open conflict"):
         pair.write(pair.zone, second | {"priority": 1})
     assert closes_conflict(pair.write(pair.zone, first, decides=EVERY_FIELD))
+
+
+def test_conflict_id_does_not_depend_on_whether_the_winner_is_valid() -> None:
+    both = {"components": {"sip": {"target_version": "1", "configuration": {"a": 1}}}}
+    pair = Pair(DESIRED_STATE, both)
+    pair.write(pair.zone, sip(a=1))
+    pair.write(pair.root, {"components": {"sip": {"target_version": "2"}}})
+    pair.write(pair.root, {"components": {"sip": {"target_version": "2"}}, "constraints": {"requires_online": True}})
+    pair.sync()
+    merges = [
+        merge_fields(
+            pair.key,
+            pair.zone.state.siblings(pair.key),
+            lambda _, write, sign=sign: Precedence((), Weight.NORMAL, sign * write.hlc),
+        )
+        for sign in (1, -1)
+    ]
+    assert [bool(merge.violation) for merge in merges] == [False, True]
+    assert {side.dot for side in merges[0].sides} == {side.dot for side in merges[1].sides}
