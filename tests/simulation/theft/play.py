@@ -135,8 +135,13 @@ class _Scenario:
         follow_attention_items(fleet, settle)
         self._check_writes_take_effect()
         # A plain revocation keeps the retirements that had reached its author, and a retired controller stops syncing.
-        for controller in fleet.controllers if self._voids_since_theft else fleet.members:
-            leader_of(controller).state.theft.check_at_rest()
+        # A void ends the thief's retirements, but not one that the error of a rejected join has asked for.
+        rejected = fleet.declared.rejected if fleet.declared else set()
+        for controller in fleet.controllers:
+            if controller in fleet.members or (
+                self._voids_since_theft and rejected.isdisjoint(self._list_path(controller))
+            ):
+                leader_of(controller).state.theft.check_at_rest()
         self._check_node_home()
         self._check_node_can_return()
         invariants.check(fleet)
