@@ -34,6 +34,7 @@ from souverix.settings.commands import DeferredCommand, DeferringGroup
 from souverix.tasks import restart_on_failure, spawn
 from souverix.trust.channels import ClientTls
 from souverix.trust.transient_errors import is_transient
+from souverix.version import FEATURE_LEVEL
 
 #: How long another thread may hold the GIL while the event loop waits for it. With Python's default of 5 ms, a request
 #: that arrives during a store write would incur that delay several times.
@@ -196,6 +197,11 @@ def keygen(out: Path) -> None:
     except OSError as error:
         raise click.ClickException(f"{out}: {error.strerror}; nothing was changed") from error
     click.echo(signer.public_key.hex())
+    click.echo(
+        "if this is a child controller's key, register it at the parent with: "
+        f"souverixctl federation register-child DOMAIN --public-key KEY --feature-level {FEATURE_LEVEL}",
+        err=True,
+    )
 
 
 for deferred in (

@@ -23,7 +23,7 @@ def genesis_dir(tmp_path: Path) -> Path:
         *("--controller", "global-control", "--out", tmp_path / "genesis.bin"),
     )
     assert genesis.exit_code == 0
-    assert genesis.output == root_key.output
+    assert genesis.output == root_key.stdout
     (tmp_path / "global.toml").write_text(
         f"""
         [controller]
@@ -34,7 +34,7 @@ def genesis_dir(tmp_path: Path) -> Path:
         kind = "sqlite"
         [trust]
         signing_key = "{tmp_path / "global.pem"}"
-        root_public_key = "{root_key.output.strip()}"
+        root_public_key = "{root_key.stdout.strip()}"
         genesis = "{tmp_path / "genesis.bin"}"
         """
     )

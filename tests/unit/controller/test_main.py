@@ -10,6 +10,7 @@ from controller.config.sections import ControllerConfig
 from controller.diagnosis.commands import check_command
 from controller.eventlog.errors import LogRequestRejected
 from controller.main import EXIT_CONFIG, EXIT_TEMPFAIL, main
+from souverix.version import FEATURE_LEVEL
 from tests.unit.controller.genesis_files import genesis_dir as genesis_dir
 from tests.unit.controller.genesis_files import invoke
 
@@ -22,6 +23,12 @@ def test_a_key_is_readable_by_its_owner_only_and_never_overwritten(genesis_dir: 
     assert again.exit_code == 1
     assert "nothing was changed" in again.output
     assert path.read_bytes() == before
+
+
+def test_keygen_prints_only_the_key_and_suggests_the_feature_level(tmp_path: Path) -> None:
+    result = invoke("keygen", "--out", tmp_path / "child.pem")
+    assert len(bytes.fromhex(result.stdout)) == 32
+    assert f"--feature-level {FEATURE_LEVEL}" in result.stderr
 
 
 def test_genesis_is_never_overwritten_and_a_missing_key_is_reported(genesis_dir: Path) -> None:
