@@ -45,6 +45,7 @@ NEXT_STEPS = {
     "maintenance overdue": NextStepLink("End maintenance", "/do/leave-maintenance?name=nodes/{id}&back={back}"),
     "command unsuccessful": NextStepLink("View results", "/commands/{id}"),
     "conflict open": NextStepLink("Resolve", "conflicts?id={id}"),
+    "unstored merge": NextStepLink("View merges", "conflicts?state=resolved"),
     "rollout blocked": NextStepLink("View rollout", "rollouts/{id}"),
     "redundancy group blocked": NextStepLink("View nodes", "nodes"),
     "redundancy group split": NextStepLink("View nodes", "nodes"),
@@ -114,6 +115,7 @@ NEXT_STEPS = {
 _GROUP_STEPS = {
     "command unsuccessful": NextStepLink("View commands", "commands"),
     "conflict open": NextStepLink("Resolve", "conflicts"),
+    "unstored merge": NextStepLink("View merges", "conflicts?state=resolved"),
     "rollout blocked": NextStepLink("View rollouts", "rollouts"),
     "policy degraded": _POLICIES,
     "enforced policy paused": _POLICIES,
