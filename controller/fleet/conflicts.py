@@ -1,12 +1,13 @@
 """Explains conflicts in the same terms for the API, the audit log, the attention queue and bundle reviews."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
+from typing import Any
 
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
 from federation.events.merge import Rank, find_win_reason
-from federation.fields.documents import Path, format_path
+from federation.fields.documents import Document, Path, format_path, is_object, is_within, to_document
 from federation.fields.join import FieldConflict, FieldMerge
 from federation.state.conflicts import MAX_RECORDED_FIELDS
 from souverix.v1 import conflict_pb2
@@ -32,6 +33,27 @@ def summarize_fields(aspect: Aspect, paths: Sequence[Path]) -> str:
     """Names the first few fields, and counts the others."""
     names = ", ".join(format_fields(aspect, paths[:_SUMMARIZED_FIELDS]))
     return f"{names} and {len(paths) - _SUMMARIZED_FIELDS} more" if paths[_SUMMARIZED_FIELDS:] else names
+
+
+def flatten_fields(body: Any, selection: Path = ()) -> Document:
+    """Returns the fields of a resource that make up the value at `selection`, by their full paths.
+
+    The value of an object is an empty document, because the fields within it have their own entries.
+    """
+    return dict(_iter_fields(to_document(body), (), selection))
+
+
+def _iter_fields(document: Document, prefix: Path, selection: Path) -> Iterator[tuple[Path, Any]]:
+    for name, value in document.items():
+        path = prefix + name
+        if not (is_within(path, selection) or is_within(selection, path)):
+            continue
+        if not is_object(value):
+            yield path, value
+            continue
+        if is_within(path, selection):
+            yield path, {}
+        yield from _iter_fields(value, path, selection)
 
 
 def list_controllers(writes: Iterable[Write]) -> list[str]:

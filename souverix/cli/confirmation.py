@@ -70,6 +70,15 @@ def any_of(filters: Iterable[str]) -> str:
     return "" if "" in unique_filters else " OR ".join(f"({expression})" for expression in unique_filters)
 
 
+def needs_prompt(node_count: int | None, option_values: Mapping[str, Any]) -> bool:
+    """Returns whether `confirm` would ask the user."""
+    return _is_large(node_count) and not (option_values.get("yes") or option_values.get("validate_only"))
+
+
+def _is_large(node_count: int | None) -> bool:
+    return node_count is None or node_count > MAX_NODES_WITHOUT_PROMPT
+
+
 def confirm(session: Session, node_count: int | None, option_values: Mapping[str, Any]) -> None:
     """Asks for confirmation before a change to many nodes, unless --yes or --dry-run is set.
 
@@ -77,13 +86,13 @@ def confirm(session: Session, node_count: int | None, option_values: Mapping[str
     and `BadInput` if stdin is not a terminal.
     """
     session.changed_node_count = node_count
-    if node_count is not None and node_count <= MAX_NODES_WITHOUT_PROMPT:
+    if not _is_large(node_count):
         return
     nodes = "an unknown number of nodes" if node_count is None else f"up to {format_count(node_count, 'node')}"
-    if option_values.get("yes") or option_values.get("validate_only"):
-        session.output.note(f"this changes {nodes}")
-    else:
+    if needs_prompt(node_count, option_values):
         prompt(nodes)
+    else:
+        session.output.note(f"this changes {nodes}")
 
 
 def prompt(nodes: str) -> None:

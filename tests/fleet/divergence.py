@@ -1,7 +1,5 @@
 """Helpers that edit a resource on both sides of a partition, and inspect the outcome."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
 import pytest
@@ -10,24 +8,12 @@ from controller.fleet.stamping import StampingCheck
 from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import conflict_pb2
 from tests.fleet.fleet import Controller, Fleet
+from tests.fleet.partitions import partitioned
 
 
 def stop_stamping(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes all controllers write as they do beside release 0.1.0, so that one whole value wins a conflict."""
     monkeypatch.setattr(StampingCheck, "__call__", lambda *_: False)
-
-
-@contextmanager
-def partitioned(fleet: Fleet, *controllers: Controller) -> Iterator[None]:
-    """Disconnects controllers from their parents for the duration of the block, and then lets them catch up."""
-    fleet.advance(seconds=2)
-    for controller in controllers:
-        fleet.partition(controller)
-    fleet.advance(seconds=1)
-    yield
-    for controller in controllers:
-        fleet.heal(controller)
-    fleet.advance(seconds=15)
 
 
 def conflict_id(at: Controller) -> str:

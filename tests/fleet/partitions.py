@@ -7,11 +7,13 @@ from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 
 
 @contextmanager
-def partitioned(fleet: Fleet, zone: Controller) -> Iterator[None]:
-    """Makes the writes in the block concurrent, and then waits until both sides have all of them."""
+def partitioned(fleet: Fleet, *controllers: Controller) -> Iterator[None]:
+    """Disconnects controllers from their parents for the block, and then waits until all sides have all writes."""
     fleet.advance(seconds=2)
-    fleet.partition(zone)
+    for controller in controllers:
+        fleet.partition(controller)
     fleet.advance(seconds=2)
     yield
-    fleet.heal(zone)
+    for controller in controllers:
+        fleet.heal(controller)
     fleet.advance(seconds=RECONNECT_TIME_S + 15)

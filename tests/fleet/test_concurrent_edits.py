@@ -5,31 +5,19 @@ import time
 
 import yaml
 
-from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.fleet import Fleet
+from tests.fleet.partitions import partitioned
 from tests.fleet.sites import Sites
-
-
-def disconnect(fleet: Fleet, zone: Controller) -> None:
-    fleet.advance(seconds=2)
-    fleet.partition(zone)
-    fleet.advance(seconds=2)
-
-
-def reconnect(fleet: Fleet, zone: Controller) -> None:
-    fleet.heal(zone)
-    fleet.advance(seconds=RECONNECT_TIME_S + 15)
 
 
 def test_an_unrelated_concurrent_edit_does_not_downgrade_running_nodes(sites: Sites) -> None:
     fleet, zone = sites.fleet, sites.fleet.add_controller("zone")
     node = sites.add_node("n1", zone)
     zone.ctl("create policy zone/sip --version sip=1.0 --yes")
-    disconnect(fleet, zone)
-    zone.ctl("set policy zone/sip --version sip=2.0 --yes")
-    sites.wait_until(lambda: node.version == "2.0" and node.is_up)
-    fleet.root.ctl("set policy zone/sip --config sip:log=debug --yes")
-
-    reconnect(fleet, zone)
+    with partitioned(fleet, zone):
+        zone.ctl("set policy zone/sip --version sip=2.0 --yes")
+        sites.wait_until(lambda: node.version == "2.0" and node.is_up)
+        fleet.root.ctl("set policy zone/sip --config sip:log=debug --yes")
 
     assert "1.0" not in node.versions, f"nobody asked for version 1.0, but the node ran {node.versions}"
 
@@ -38,13 +26,11 @@ def test_an_unrelated_concurrent_edit_does_not_restore_a_removed_member_of_a_rol
     zone = fleet.add_controller("zone")
     bob = fleet.add_user("bob")
     zone.ctl("create role-binding zone/on-call --role domain-admin --member user:bob --member user:carol")
-    disconnect(fleet, zone)
-    fleet.root.ctl("set role-binding zone/on-call --member user:carol")
-    assert fleet.root.ctl("get policies --domain zone", user=bob, code=None).code, "set-up: bob was not removed"
-    fleet.advance(seconds=2)
-    zone.ctl("set role-binding zone/on-call --member user:bob --member user:carol --member user:dave")
-
-    reconnect(fleet, zone)
+    with partitioned(fleet, zone):
+        fleet.root.ctl("set role-binding zone/on-call --member user:carol")
+        assert fleet.root.ctl("get policies --domain zone", user=bob, code=None).code, "set-up: bob was not removed"
+        fleet.advance(seconds=2)
+        zone.ctl("set role-binding zone/on-call --member user:bob --member user:carol --member user:dave")
 
     write = fleet.root.ctl("create policy zone/by-bob --config app:port=1 --yes", user=bob, code=None)
     assert write.code, "bob was removed from the binding, and can write again"
@@ -53,15 +39,13 @@ def test_an_unrelated_concurrent_edit_does_not_restore_a_removed_member_of_a_rol
 def test_an_unrelated_concurrent_edit_does_not_lift_a_freeze(sites: Sites) -> None:
     fleet, zone = sites.fleet, sites.fleet.add_controller("zone")
     node = sites.add_node("n1", zone)
-    disconnect(fleet, zone)
-    days = (time.strftime("%Y-%m-%d", time.gmtime(time.time() + 86_400 * day)) for day in (-1, 2))
-    zone.ctl("set domain zone --yes --freeze", f"{'/'.join(days)} election")
-    zone.ctl("create policy zone/sip --version sip=2.0 --yes")
-    sites.wait(10)
-    assert not node.versions, "set-up: the freeze does not hold the change"
-    fleet.root.ctl("set domain zone --label cost-centre=42 --yes")
-
-    reconnect(fleet, zone)
+    with partitioned(fleet, zone):
+        days = (time.strftime("%Y-%m-%d", time.gmtime(time.time() + 86_400 * day)) for day in (-1, 2))
+        zone.ctl("set domain zone --yes --freeze", f"{'/'.join(days)} election")
+        zone.ctl("create policy zone/sip --version sip=2.0 --yes")
+        sites.wait(10)
+        assert not node.versions, "set-up: the freeze does not hold the change"
+        fleet.root.ctl("set domain zone --label cost-centre=42 --yes")
 
     assert not node.versions, "nobody lifted the freeze, but the node was updated"
 

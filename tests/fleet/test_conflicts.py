@@ -12,16 +12,9 @@ from souverix.cli.exit_codes import ExitCode
 from souverix.trust.secret_values import PREFIX
 from souverix.v1 import node_pb2
 from tests.fleet.console import console_page
-from tests.fleet.divergence import (
-    comparison_of,
-    config_of,
-    conflict_id,
-    diverge,
-    merge_error,
-    partitioned,
-    stop_stamping,
-)
+from tests.fleet.divergence import comparison_of, config_of, conflict_id, diverge, merge_error, stop_stamping
 from tests.fleet.fleet import Controller, Fleet
+from tests.fleet.partitions import partitioned
 from tests.fleet.replication import audit_entries, open_conflicts
 from tests.fleet.sites import Daemon, Sites
 

@@ -6,10 +6,11 @@ from typing import Any
 import pytest
 
 from souverix.cli.exit_codes import ExitCode
-from souverix.v1 import attention_pb2, conflict_pb2
+from souverix.v1 import attention_pb2, conflict_pb2, history_pb2, node_pb2
 from tests.fleet.console import console_page
-from tests.fleet.divergence import config_of, conflict_id, diverge, merge_error, partitioned
+from tests.fleet.divergence import config_of, conflict_id, diverge, merge_error
 from tests.fleet.fleet import Controller, Fleet
+from tests.fleet.partitions import partitioned
 from tests.fleet.replication import audit_entries, open_conflicts
 
 EDIT = "set policy zone/sip --yes"
@@ -87,10 +88,68 @@ def test_a_winner_decides_only_the_contested_fields(fleet: Fleet, zone: Controll
     assert f"overlap in {CONFIGURATION}.port" in merge_error(zone, conflict)
 
     zone.ctl(f"{EDIT} --config app:c=1")
-    zone.ctl("set conflict --winner global-control", conflict)
+    for at, option in ((fleet.root, "--dry-run"), (zone, "")):
+        changes = at.ctl(f"set conflict --winner global-control {option}", conflict).out
+        assert re.findall(rf"{CONFIGURATION}\.(\w+) +(\S+) +(\S+)", changes) == [("port", "2", "1")]
     assert config_of(zone, "zone/sip") == {"port": 1, "ttl": 1, "a": 1, "b": 1, "c": 1}
     assert not open_conflicts(zone)
-    assert f"{CONFIGURATION}.port" in zone.ctl("describe conflict", conflict).out
+
+
+def test_a_resolved_conflict_shows_the_value_in_effect(fleet: Fleet, zone: Controller) -> None:
+    conflict = diverge(fleet, zone, "label node n1", "site=a rack=1 row=1", "site=b rack=2 row=2")
+    zone.ctl("set conflict --winner global-control", conflict)
+    zone.ctl("label node n1 rack=3 row- owner=noc")
+
+    described = zone.ctl("describe conflict", conflict).out
+
+    assert re.findall(r"^node_spec\.labels\.(\w+) +(\S+) +(.+?) *$", described, re.MULTILINE) == [
+        ("rack", "3", "(a later edit)"),
+        ("row", "-", "(a later edit)"),
+        ("site", "a", "global-control"),
+    ]
+    assert "winner above" not in described
+
+
+def test_choosing_a_side_of_a_role_binding_shows_the_resulting_role(fleet: Fleet, zone: Controller) -> None:
+    zone.ctl("create role-binding zone/on-call --role operator --member user:bob")
+    edit = "set role-binding zone/on-call"
+    diverge(fleet, zone, edit, "--role domain-admin", "--role viewer --member user:bob --member user:frank")
+    zone.ctl(f"{edit} --role domain-admin")
+
+    for option in ("--dry-run", ""):
+        changes = zone.ctl(f"set conflict --winner zone-control {option}", conflict_id(zone)).out
+        assert re.search(r"role_binding.members +user:bob +user:bob, user:frank", changes)
+        assert re.search(r"role_binding.role +DOMAIN_ADMIN +DOMAIN_ADMIN", changes)
+
+
+def test_the_audit_entry_of_a_merge_names_the_sides_of_a_repeated_field(fleet: Fleet, zone: Controller) -> None:
+    zone.ctl("create role-binding zone/on-call --role viewer --member user:a")
+    diverge(fleet, zone, "set role-binding zone/on-call --member user:a --member", "user:b", "user:c")
+
+    [entry] = audit_entries(zone, "conflict.merged")
+    assert {change.old_value for change in entry.record.changes} == {
+        "user:a, user:b (at global-control)",
+        "user:a, user:c (at zone-control)",
+    }
+
+
+def test_only_the_side_whose_value_is_in_effect_decides_a_field(fleet: Fleet, zone: Controller) -> None:
+    with partitioned(fleet, zone):
+        for at, name in ((fleet.root, "a"), (zone, "b")):
+            at.ctl(f"{EDIT} --config app:{name}=1 --config app:port={name}")
+            at.ctl(f"label node n1 {name}=1")
+            fleet.advance(seconds=1)
+    decides, lost = history_pb2.EXPLANATION_ROLE_DECIDES, history_pb2.EXPLANATION_ROLE_LOST
+
+    for field, expected in {
+        "components.app.configuration.a": [(decides, "global-control")],
+        "components.app.configuration.b": [(decides, "zone-control")],
+        "components.app.configuration.port": [(decides, "zone-control"), (lost, "global-control")],
+        "spec.labels.a": [(decides, "global-control")],
+        "spec.labels": [(decides, "zone-control"), (decides, "global-control")],
+    }.items():
+        chain = zone.api.ExplainNode(node_pb2.ExplainNodeRequest(name="nodes/n1", field=field)).chain
+        assert [(explanation.role, explanation.event.controller) for explanation in chain] == expected, field
 
 
 def test_a_past_list_has_the_merges_and_contested_fields_of_that_time(fleet: Fleet, zone: Controller) -> None:
@@ -185,6 +244,8 @@ def test_keep_both_on_an_old_merge_does_not_undo_a_later_change(fleet: Fleet, zo
 
     assert zone.node("n1").spec.labels == {"site": "depot", "owner": "lab", "shelf": "3", "rack": "1"}
     assert not unstored_merges(zone)
+    repeated = zone.ctl("set conflict --keep-both", merge).out
+    assert repeated.startswith("merged value already stored in nodes/n1")
 
 
 def test_a_bundle_review_tells_a_merge_from_a_conflict_and_all_waits_for_the_record(fleet: Fleet) -> None:
@@ -201,7 +262,7 @@ def test_a_bundle_review_tells_a_merge_from_a_conflict_and_all_waits_for_the_rec
     [bundle] = island.export_bundle(root)
 
     review = root.ctl("bundle import --dry-run", bundle).out
-    assert len(re.findall(r"merge: the local edit by \S+ is kept \(policy\)", review)) == 1
+    assert len(re.findall(r"merge: the local edit of the policy by \S+ is kept\n", review)) == 1
     assert re.findall(r"conflict: the local edit by \S+ is replaced \((.*)\)", review) == [f"{CONFIGURATION}.port"]
 
     root.ctl("bundle import --yes", bundle)

@@ -60,9 +60,11 @@ def test_an_unstaged_merge_restarts_the_daemon_once(sites: Sites) -> None:
     fleet, zone = sites.fleet, sites.fleet.add_controller("zone")
     daemon = sites.add_node("n1", zone)
     sites.push("1.0", None, POLICY, **BASE)
-    sites.wait(20)
+    sites.wait_until(lambda: json.loads(daemon.config_file.read_text()) == BASE)
+    sites.wait(20)  # An edit during the update would roll it back, which is another restart.
     with partitioned(fleet, zone):
         zone.ctl(f"set policy {POLICY} --config sip:trunk=backup --yes")
+        sites.wait_until(lambda: json.loads(daemon.config_file.read_text()) == LOCAL)
         sites.wait(20)
         sites.push("1.0", None, POLICY, trunk="primary", ttl=60)
         restart_count = len(daemon.restarts)

@@ -1,11 +1,12 @@
 """ConflictService: lists and watches conflicts, and resolves them by restoring or merging values."""
 
+import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from typing import Any
 
 from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
-from controller.features.conflicts.comparison import compare_conflict, find_merge_blocker
+from controller.features.conflicts.comparison import build_restore_diff, compare_conflict, find_merge_blocker
 from controller.features.conflicts.messages import build_conflict_message, get_conflict_state, is_same_write
 from controller.fleet.state_view import StateView, committed_state, find_node_placement, get_conflict_ledger
 from controller.fleet.twin.domain import is_known_domain
@@ -119,6 +120,7 @@ class ConflictService(ServicePart):
                 f"the {key.aspect} of {key.subject} cannot be restored; write a new value instead", domain=key.domain
             )
         selected_value = _select_value(state.conflicts.recorded[conflict_id][1].body_as(CONFLICT), request)
+        old_and_new_value: list[Any] = []
 
         def decide(context: WriteContext) -> None:
             values = _require_open_values(context.proposal, conflict_id, key)
@@ -128,9 +130,10 @@ class ConflictService(ServicePart):
             body = selected_write.body()
             if key.aspect == PLACEMENT:  # Nodes reject frames from an earlier epoch.
                 body.epoch = get_next_epoch(*(value.body_as(PLACEMENT).epoch for value in values))
+            old_and_new_value[:] = key.read(context.proposal), body
             context.write(*key, body, decides=EVERY_FIELD)
 
-        return await write(
+        response: conflict_pb2.RestoreConflictValueResponse = await write(
             self._replica,
             request,
             caller,
@@ -139,6 +142,11 @@ class ConflictService(ServicePart):
             decide,
             lambda _, reply: reply.conflict.CopyFrom(build_conflict_message(state, conflict_id)),
         )
+        if caller.is_first_release_cli:  # It would warn about the field.
+            response.ClearField("diff")
+        elif old_and_new_value and not response.HasField("diff"):  # A forwarded write returns its own diff.
+            response.diff.CopyFrom(await asyncio.to_thread(build_restore_diff, key.aspect, *old_and_new_value))
+        return response
 
     async def merge_conflict(
         self, request: conflict_pb2.MergeConflictRequest, caller: Caller
@@ -152,14 +160,18 @@ class ConflictService(ServicePart):
         if merged_value is not None:
             await TemplateChecker().check(merged_value)
         was_merged = self._state.conflicts.recorded[conflict_id][1].body_as(CONFLICT).merged
+        is_already_stored = False
 
         # Raise blockers only inside the write: the request may be a retry, or may be forwarded to a controller that
         # retains more history.
         def decide(context: WriteContext) -> None:
+            nonlocal is_already_stored
             proposal = context.proposal
             has_conflict = bool(conflicting_writes(key, proposal.siblings(key), proposal.state.rank))
             # Any record of the key stores its merged value, because the record of the latest merge may be missing.
-            is_merged = not has_conflict and (was_merged or _has_unstored_merge(proposal, key))
+            is_unstored = _has_unstored_merge(proposal, key)
+            is_merged = not has_conflict and (was_merged or is_unstored)
+            is_already_stored = is_merged and not is_unstored
             if not is_merged:
                 _require_open_values(proposal, conflict_id, key)
             value = key.read(proposal) if is_merged else merged_value
@@ -175,7 +187,9 @@ class ConflictService(ServicePart):
 
         def fill_reply(state_view: StateView, reply: conflict_pb2.MergeConflictResponse) -> None:
             reply.conflict.CopyFrom(build_conflict_message(self._state, conflict_id))
-            if comparison.HasField("merged"):
+            if is_already_stored:
+                reply.already_stored = not caller.is_first_release_cli
+            elif comparison.HasField("merged"):
                 reply.merged.CopyFrom(comparison.merged)
 
         resource = f"domains/{key.domain}/{key.subject}"
@@ -322,8 +336,13 @@ def _select_value(
     ]
     if len(matches) == 1:
         return matches[0]
+    if request.controller not in (controllers := sorted({value.controller for value in record.siblings})):
+        raise InvalidWrite(
+            f"the conflict has no value from {request.controller}; specify one of: {', '.join(controllers)}",
+            field="controller",
+        )
     choices = ", ".join(f"{value.controller}:{value.sequence}" for value in record.siblings)
-    values = "several values" if matches else f"no value {request.sequence or ''}".strip()
+    values = "several values" if matches else f"no value {request.sequence}"
     raise InvalidWrite(
         f"the conflict has {values} from {request.controller}; specify the controller and sequence "
         f"number of one of: {choices}",

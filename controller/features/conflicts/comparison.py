@@ -18,26 +18,26 @@ values can no longer be merged once compaction has removed the ancestor.
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import reduce
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from controller.features.conflicts.keep_both import merge_edits
 from controller.features.conflicts.messages import read_full_record
-from controller.fleet.audit.changes import changes_between
-from controller.fleet.conflicts import format_fields, summarize_fields
+from controller.fleet.audit.changes import Change, changes_between
+from controller.fleet.conflicts import flatten_fields, format_field, format_fields, summarize_fields
 from controller.fleet.state_view import StateView, exists, find_node_placement
 from controller.readmodel.lineage import EventRef, merge_writes
 from controller.replica.replica import Replica
 from controller.rpc.admission.table import RULES
 from controller.rpc.history import HistoryReader, ReadLimitExceeded
 from federation.errors import InvalidWrite
-from federation.events.aspects import EXISTENCE
+from federation.events.aspects import EXISTENCE, ROLE_BINDING
 from federation.events.causality import CausalContext, covers, join, meet
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Dot, Key, Origin
-from federation.fields.documents import STAMPED_ASPECTS, Document, Path, is_within, to_document
+from federation.fields.documents import STAMPED_ASPECTS, Document, Path, copy_field, format_path, is_within, to_document
 from federation.fields.join import merge_fields
 from federation.fields.validation import Violation, find_violation
 from federation.fields.values import read_value
@@ -91,8 +91,11 @@ async def compare_conflict(replica: Replica, conflict_id: str) -> ComparisonResu
             diff = await asyncio.to_thread(_build_diff, key.aspect, base, side.body())
             message.sides.add(controller=value.controller, sequence=value.sequence, diff=diff)
     if state.conflicts.open_keys.get(key) != conflict_id:
-        current_value = key.read(state)
-        if key in state.conflicts.open_keys or current_value is None or find_merge_blocker(state, key):
+        current_value = None if find_merge_blocker(state, key) else key.read(state)
+        if record.fields and current_value is not None:
+            fields = await asyncio.to_thread(list, _iter_current_fields(key.aspect, record, current_value))
+            message.current_fields.extend(fields)
+        if key in state.conflicts.open_keys or current_value is None:
             message.merge_blocker = message.base_blocker or _RESOLVED
             return ComparisonResult(message)
         if message.base_retained:
@@ -258,9 +261,53 @@ async def _describe_resolution(
     return "a later write replaced the conflicting values"
 
 
+def _iter_current_fields(
+    aspect: Aspect, record: records_pb2.ConflictRecord, current_value: Any
+) -> Iterator[conflict_pb2.ConflictFieldValue]:
+    """Yields the current value of each field that was contested, with the sides that had this value."""
+    sides = [
+        (value.controller, getattr(event_pb2.Event.FromString(value.event), aspect))
+        for value in record.siblings
+        if value.event
+    ]
+    bodies = (current_value, *(body for _, body in sides))
+    paths = {format_path(path): path for body in bodies for path in flatten_fields(body)}
+    for path in filter(None, map(paths.get, record.fields)):
+        fields = flatten_fields(current_value, path)
+        yield conflict_pb2.ConflictFieldValue(
+            field=format_field(aspect, path),
+            value=_format_field_value(aspect, current_value, path) if path in fields else "",
+            controllers=sorted({controller for controller, body in sides if flatten_fields(body, path) == fields}),
+        )
+
+
+def _format_field_value(aspect: Aspect, body: Any, path: Path) -> str:
+    only_field = aspect.message()
+    copy_field(only_field, body, path)
+    values = [new for _, _, new in islice(changes_between(aspect, None, only_field), 2)]
+    return values[0] if len(values) == 1 else "{...}"
+
+
+def build_restore_diff(aspect: Aspect, current_value: Any, restored_value: Any) -> conflict_pb2.ConflictDiff:
+    """Returns what restoring a value changes.
+
+    A role binding's role and members are always listed, because a change to either grants the one to the other.
+    """
+    changes = list(changes_between(aspect, current_value, restored_value))
+    if aspect == ROLE_BINDING:
+        unchanged_fields = {f"{aspect}.role", f"{aspect}.members"} - {field for field, _, _ in changes}
+        values = changes_between(aspect, None, restored_value)
+        changes = [(field, value, value) for field, _, value in values if field in unchanged_fields] + changes
+    return _list_changes(aspect, changes)
+
+
 def _build_diff(aspect: Aspect, base: Any, value: Any) -> conflict_pb2.ConflictDiff:
+    return _list_changes(aspect, changes_between(aspect, base, value))
+
+
+def _list_changes(aspect: Aspect, all_changes: Iterable[Change]) -> conflict_pb2.ConflictDiff:
     diff = conflict_pb2.ConflictDiff()
-    changes = (change for change in changes_between(aspect, base, value) if change[0] != f"{aspect}.config_hash")
+    changes = (change for change in all_changes if change[0] != f"{aspect}.config_hash")
     for field, old, new in islice(changes, MAX_LISTED_CHANGES):
         diff.changes.add(field=field, old_value=old, new_value=new)
     diff.omitted_change_count = sum(1 for _ in changes)

@@ -29,6 +29,8 @@ class FieldCause(NamedTuple):
     source: str
     is_winner: bool
     note: str
+    #: The part of the field that was asked about, as a path in the source.
+    path: Keys
 
 
 def sources_by_path(effective: EffectiveState) -> dict[str, str]:
@@ -61,7 +63,7 @@ def find_causes(effective: EffectiveState, path: str) -> Iterator[FieldCause]:
 
 def _find_field_causes(effective: EffectiveState, field: GovernedField, keys: Keys) -> Iterator[FieldCause]:
     """Yields the resources that determine one field's value, followed by the resources that they override."""
-    contributions = effective.contributions[field]
+    contributions, source_path = effective.contributions[field], (*parse_path(str(field)), *keys)
     winners = find_winning_contributions(contributions, keys)
     keys_by_source: dict[str, list[str]] = {}
     for path, contribution in sorted(winners.items()):
@@ -80,9 +82,10 @@ def _find_field_causes(effective: EffectiveState, field: GovernedField, keys: Ke
             note = f"sets {summarize_names(keys_by_source[source], MAX_LISTED)}"
         else:
             note = next(win_reasons, "not set anywhere else")
-        yield FieldCause(source, True, f"{field}: {note}")
+        yield FieldCause(source, True, f"{field}: {note}", source_path)
     for source, (winner_name, reason) in reasons.items():
-        yield FieldCause(source, False, f"{field}: overridden by {winner_name}, which wins because {reason}")
+        note = f"{field}: overridden by {winner_name}, which wins because {reason}"
+        yield FieldCause(source, False, note, source_path)
 
 
 def _find_override(

@@ -2,17 +2,18 @@
 events.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from google.protobuf.json_format import MessageToDict
 
 from controller.auth.caller import Caller
-from controller.features.nodes.causes import find_causes
+from controller.features.nodes.causes import MAX_LISTED, FieldCause, find_causes
 from controller.features.nodes.history import build_event_message
 from controller.features.nodes.reads import build_full_node
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.configuration_drift import format_path, parse_path
+from controller.fleet.conflicts import flatten_fields
 from controller.fleet.desired.effective import (
     GOVERNED_FIELDS,
     EffectiveState,
@@ -25,6 +26,7 @@ from controller.fleet.held_reports import find_held_report
 from controller.fleet.lifecycle.updates import display_lifecycle
 from controller.fleet.revisions.decisions import RolloutId
 from controller.fleet.revisions.history import read_policy_history
+from controller.fleet.state_view import summarize_names
 from controller.fleet.trust_score import TRUST_ASPECTS
 from controller.fleet.twin.component_views import find_primary_component
 from controller.fleet.twin.fields import parse_resource_id
@@ -57,8 +59,7 @@ from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
 from federation.events.merge import WIN_EXPLANATIONS, Rank, Siblings, find_win_reason
 from federation.fields import documents
-from federation.fields.join import merge_fields
-from federation.fields.values import list_losing_siblings
+from federation.fields.join import FieldConflict, FieldMerge, merge_fields
 from souverix.protojson import parse_message
 from souverix.v1 import history_pb2, node_pb2
 
@@ -182,8 +183,9 @@ class _Explainer:
             aspects = ASPECTS_BY_TOP_LEVEL_FIELD.get(
                 top_level_field, tuple(candidate for candidate in NODE_ASPECTS if candidate == top_level_field)
             )
+            selection = parse_path(subpath) if subpath and top_level_field in ("spec", DESIRED_STATE) else ()
             for key in dict.fromkeys(map(self._get_node_key, aspects)):
-                yield from self._explain_key(key, _DECIDES)
+                yield from self._explain_key(key, _DECIDES, selection=selection)
             if len(aspects) == 1:
                 yield from self._explain_history(self._get_node_key(aspects[0]))
 
@@ -202,20 +204,48 @@ class _Explainer:
         is_held = aspect == ACTUAL_STATE and find_held_report(self._state, domain, subject)
         return Key(domain, subject, LOCAL_REPORT if is_held else aspect)
 
-    def _explain_key(self, key: Key, role: history_pb2.ExplanationRole, note: str = "") -> _Explanations:
-        """Yields an explanation for a key's winning write, then for each concurrent write that it merges or beats."""
+    def _explain_key(
+        self, key: Key, role: history_pb2.ExplanationRole, note: str = "", selection: documents.Path = ()
+    ) -> _Explanations:
+        """Yields the writes whose value of the field `selection` is in effect, then those that have lost in it."""
         winner = self._state.winner(key)
         if winner is None:
             return
-        yield self._build_explanation(role, key, winner, note or _format_reason(winner))
         siblings, rank = self._state.siblings(key), self._state.rank
-        losers = list_losing_siblings(key, siblings, rank)
+        note = note or _format_reason(winner)
+        if merge := merge_fields(key, siblings, rank):
+            yield from self._explain_merge(key, merge, role, note, selection)
+            return
+        yield self._build_explanation(role, key, winner, note)
         for sibling in siblings:
-            if sibling in losers:
-                reason = _explain_loss(key, siblings, rank, winner, sibling)
+            if sibling.dot != winner.dot:
+                reason = f"lost to a concurrent value, which won because {_explain_win(key, rank, winner, sibling)}"
                 yield self._build_explanation(history_pb2.EXPLANATION_ROLE_LOST, key, sibling, reason)
-            elif sibling.dot != winner.dot:
-                yield self._build_explanation(role, key, sibling, "its changes were merged")
+
+    def _explain_merge(
+        self, key: Key, merge: FieldMerge, role: history_pb2.ExplanationRole, note: str, selection: documents.Path
+    ) -> _Explanations:
+        """Explains a field of a merged value. A side that has neither set the field nor lost in it is left out."""
+        rank = self._state.rank
+        siblings = tuple(
+            sorted(self._state.siblings(key), key=lambda write: (rank(key, write), write.dot), reverse=True)
+        )
+        sources = _find_field_sources(merge.value, siblings, selection)
+        for write, paths in sources:
+            share = f"merged: sets {summarize_names(paths, MAX_LISTED)}" if len(sources) > 1 else ""
+            yield self._build_explanation(role, key, write, "; ".join(filter(None, (note, share))))
+        conflicts = [
+            conflict
+            for conflict in merge.conflicts
+            if documents.is_within(conflict.path, selection) or documents.is_within(selection, conflict.path)
+        ]
+        # A write that only carries an overruled change has the winning value.
+        value = flatten_fields(merge.value.body(), selection)
+        for sibling in siblings:
+            if (reason := _explain_loss(key, rank, conflicts, sibling)) and (
+                flatten_fields(sibling.body(), selection) != value
+            ):
+                yield self._build_explanation(history_pb2.EXPLANATION_ROLE_LOST, key, sibling, reason)
 
     def _explain_history(self, key: Key) -> _Explanations:
         """Yields explanations for a node's earlier connectivity modes, phases or attestation states, newest first."""
@@ -230,17 +260,18 @@ class _Explainer:
         effective = effective_state(self._state, self._located_node.placement.domain, self._located_node.subject)
         for cause in find_causes(effective, subpath.partition(".")[2]):
             role = _DECIDES if cause.is_winner else history_pb2.EXPLANATION_ROLE_OVERRIDDEN
-            yield from self._explain_source(effective, cause.source, role, cause.note)
+            yield from self._explain_source(effective, cause, role)
 
     def _explain_source(
-        self, effective: EffectiveState, source: str, role: history_pb2.ExplanationRole, note: str
+        self, effective: EffectiveState, cause: FieldCause, role: history_pb2.ExplanationRole
     ) -> _Explanations:
         """Yields the event that declares the node's override, or the current revision of a policy."""
+        source, note = cause.source, cause.note
         policy = next((candidate for candidate in effective.policies if candidate.name == source), None)
         if policy is None:
-            yield from self._explain_key(self._get_node_key(DESIRED_STATE), role, note)
+            yield from self._explain_key(self._get_node_key(DESIRED_STATE), role, note, cause.path)
         elif id_or_empty(read_policy_history(self._state, policy.domain, policy.policy).latest) == policy.revision:
-            yield from self._explain_key(policy.key, role, note)
+            yield from self._explain_key(policy.key, role, note, cause.path)
         else:  # The last edit of the policy awaits approval.
             subject = RolloutId(policy.domain, policy.policy, policy.revision).subject
             key = Key(policy.domain, subject, POLICY_REVISION)
@@ -272,18 +303,41 @@ class _Explainer:
         return history_pb2.Explanation(role=role, event=event, note=note)
 
 
-def _explain_loss(key: Key, siblings: Siblings, rank: Rank, winner: Write, loser: Write) -> str:
-    """Explains why a write lost against a concurrent write. If it lost in several fields, explains the first."""
-    merge, subject = merge_fields(key, siblings, rank), "lost"
-    for conflict in merge.conflicts if merge else ():
+def _find_field_sources(merged: Write, siblings: Siblings, selection: documents.Path) -> list[tuple[Write, list[str]]]:
+    """Returns the siblings that the merged value at `selection` comes from, each with the fields that it contributes.
+
+    If one sibling has that whole value, it is the only source.
+    """
+    fields = flatten_fields(merged.body(), selection)
+    differences = []
+    for sibling in siblings:
+        own_fields = flatten_fields(sibling.body(), selection)
+        if own_fields == fields:
+            return [(sibling, [])]
+        differences.append({path for path in fields | own_fields if fields.get(path) != own_fields.get(path)})
+    disputed = set[documents.Path]().union(*differences)
+    sources = [
+        (sibling, sorted(map(documents.format_path, disputed - paths)))
+        for sibling, paths in zip(siblings, differences, strict=True)
+        if paths != disputed
+    ]
+    return sources or [(merged, [])]  # A protection can leave a value that no sibling has.
+
+
+def _explain_loss(key: Key, rank: Rank, conflicts: Iterable[FieldConflict], loser: Write) -> str:
+    """Explains the first of the conflicts that a write's controller has lost, or returns "" if it has lost none."""
+    for conflict in conflicts:
         if change := next((change for change in conflict.overruled if change.origin == loser.origin), None):
-            subject = f"lost in {documents.format_path(conflict.path)}"
             if conflict.is_protection or conflict.winner is None:
-                return f"{subject} to a concurrent value, which won because it is the more protective one"
-            winner, loser = conflict.winner, change
-            break
-    reason = find_win_reason(rank(key, winner), rank(key, loser))
-    return f"{subject} to a concurrent value, which won because {WIN_EXPLANATIONS[reason]}"
+                reason = "it is the more protective one"
+            else:
+                reason = _explain_win(key, rank, conflict.winner, change)
+            return f"lost in {documents.format_path(conflict.path)} to a concurrent value, which won because {reason}"
+    return ""
+
+
+def _explain_win(key: Key, rank: Rank, winner: Write, loser: Write) -> str:
+    return WIN_EXPLANATIONS[find_win_reason(rank(key, winner), rank(key, loser))]
 
 
 def _format_reason(write: Write) -> str:

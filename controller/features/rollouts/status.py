@@ -206,4 +206,4 @@ def _summarize_revision(revision: Revision) -> str:
         return "deletion"
     components = sorted(revision.spec.components.items())
     summary = ", ".join(f"{name} {spec.target_version or spec.updater or 'configuration'}" for name, spec in components)
-    return f"{summary} ({revision.record.cause})".lstrip() if revision.is_merge else summary
+    return "; ".join(filter(None, (summary, revision.record.cause))) if revision.is_merge else summary

@@ -1,9 +1,10 @@
 """Builds the audit entries for conflicts and automatic merges."""
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from typing import Any
 
-from controller.fleet.audit.changes import changes_between, truncate_value
+from controller.fleet.audit.changes import Change, changes_between, truncate_value
 from controller.fleet.audit.entries import add_changes
 from controller.fleet.conflicts import find_field_win_reason, find_merge_win_reason, list_controllers, summarize_fields
 from federation.events.codec import Write
@@ -45,9 +46,22 @@ def build_conflict_entry(
     entry.details["principals"] = truncate_value(", ".join(write.principal for write in writes))
     if writes:
         outcome = (merge.value if merge else writes[0]).body()
-        changes = (change for write in writes for change in changes_between(key.aspect, write.body(), outcome))
-        add_changes(entry, dict.fromkeys(changes))
+        add_changes(entry, _iter_changes(key, writes, outcome))
     return entry
+
+
+def _iter_changes(key: Key, writes: Sequence[Write], outcome: Any) -> Iterator[Change]:
+    """Yields the changes from each side to `outcome`. If a field changes differently on two sides, it names them."""
+    sides_by_change: defaultdict[Change, list[Write]] = defaultdict(list)
+    for write in writes:
+        for change in changes_between(key.aspect, write.body(), outcome):
+            sides_by_change[change].append(write)
+    labels = {change: ", ".join(list_controllers(sides)) for change, sides in sides_by_change.items()}
+    labels_by_field: defaultdict[str, set[str]] = defaultdict(set)
+    for (field, _, _), label in labels.items():
+        labels_by_field[field].add(label)
+    for (field, old, new), label in labels.items():
+        yield field, f"{old or '(none)'} (at {label})" if len(labels_by_field[field]) > 1 else old, new
 
 
 def _explain_whole_value(entry: audit_pb2.AuditRecord, record: records_pb2.ConflictRecord) -> None:

@@ -91,14 +91,18 @@ async def test_restoring_a_policy_that_affects_many_nodes_requires_confirmation(
     controller.on(
         node_pb2.CountNodesRequest, node_pb2.CountNodesResponse(total={"node_count": 11}, as_of_time={"seconds": 1})
     )
+    diff = {"changes": [{"field": "policy.priority", "old_value": "1", "new_value": "2"}]}
     controller.on(
         conflict_pb2.RestoreConflictValueRequest,
-        conflict_pb2.RestoreConflictValueResponse(conflict=conflict(), receipt=RECEIPT),
+        conflict_pb2.RestoreConflictValueResponse(conflict=conflict(), receipt=RECEIPT, diff=diff),
     )
     line = ("set", "conflict", "k1", "--winner", "a1-control", "--server", await serve(controller))
     assert (await ctl(*line)).exit_code == ExitCode.OK
-    assert "up to 11 nodes" in (await ctl(*line)).err
-    assert len(controller.requests(conflict_pb2.RestoreConflictValueRequest)) == 1
+    unconfirmed = await ctl(*line)
+    assert "up to 11 nodes" in unconfirmed.err
+    assert "policy.priority" in unconfirmed.out
+    requests = controller.requests(conflict_pb2.RestoreConflictValueRequest)
+    assert [request.validate_only for request in requests] == [False, True]
     assert (await ctl(*line, "--yes")).exit_code == ExitCode.OK
 
 

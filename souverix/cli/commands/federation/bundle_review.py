@@ -109,7 +109,7 @@ def _format_change(change: controller_pb2.BundleChange) -> Iterator[str]:
         scope = ", ".join(conflict.fields) or conflict.aspect
         yield f"  conflict: the local edit by {conflict.local_author} {outcome} ({scope})"
     for merge in change.merges:
-        yield f"  merge: the local edit by {merge.local_author} is kept ({merge.aspect})"
+        yield f"  merge: the local edit of the {merge.aspect.replace('_', ' ')} by {merge.local_author} is kept"
 
 
 def _describe_release(release: controller_pb2.BundleRelease) -> str:

@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from souverix.cli import completion, options, verbs
-from souverix.cli.confirmation import Subtree, confirm, yes_option
+from souverix.cli.confirmation import Subtree, confirm, needs_prompt, yes_option
 from souverix.cli.output.table import Minor
 from souverix.cli.requests import send
 from souverix.cli.resources import Resource
@@ -58,6 +58,12 @@ FIELD_COLUMNS: Columns = {
     "REASON": "win_reason",
 }
 
+RESOLVED_FIELD_COLUMNS: Columns = {
+    "CONTESTED FIELD": "field",
+    "VALUE IN EFFECT": "value",
+    "FROM": lambda field: ",".join(field.controllers) or "(a later edit)",
+}
+
 DIFF_HEADERS = ("FIELD", "FROM", "TO")
 
 CONFLICTS = Resource(
@@ -95,8 +101,12 @@ def describe_conflict(session: Session, name: str) -> None:
     if not output.is_table:
         return
     output.line()
-    if conflict.fields:
-        show_table(session, FIELD_COLUMNS, conflict.fields)
+    if comparison.current_fields:
+        show_table(session, RESOLVED_FIELD_COLUMNS, comparison.current_fields)
+        output.line()
+    elif conflict.fields:
+        is_open = conflict.state == conflict_pb2.CONFLICT_STATE_OPEN
+        show_table(session, FIELD_COLUMNS if is_open else {"CONTESTED FIELD": "field"}, conflict.fields)
         output.line()
     if comparison.base_retained:
         rows = [(side.controller, *row) for side in comparison.sides for row in _build_diff_rows(side.diff)]
@@ -110,7 +120,7 @@ def describe_conflict(session: Session, name: str) -> None:
         return
     if conflict.state != conflict_pb2.CONFLICT_STATE_OPEN:
         resolution = comparison.resolution or "a later write superseded it"
-        output.line(f"resolved: the winner above was provisional; {resolution}")
+        output.line(f"resolved: {'' if conflict.fields else 'the winner above was provisional; '}{resolution}")
         return
     command = f"souverixctl set conflict {options.short_name(name)}"
     if comparison.HasField("merged"):
@@ -184,7 +194,10 @@ def resolve_conflicts(
         return
     conflicts = [CONFLICTS.fetch(session, name)[1] for name in dict.fromkeys(names)]
     for domain in sorted({conflict.domain for conflict in conflicts if _can_change_many_nodes(conflict)}):
-        confirm(session, Subtree(domain).count(session), option_values)
+        node_count = Subtree(domain).count(session)
+        if session.output.is_table and needs_prompt(node_count, option_values):
+            _preview(session, [conflict for conflict in conflicts if conflict.domain == domain], option_values)
+        confirm(session, node_count, option_values)
     if len(conflicts) == 1:
         _resolve(session, conflicts[0], {**option_values, "name": names[0]})
     else:
@@ -230,16 +243,39 @@ def _resolve_each(
         raise rejections[0]
 
 
+def _preview(session: Session, conflicts: Sequence[conflict_pb2.Conflict], option_values: Mapping[str, Any]) -> None:
+    """Shows what resolving each conflict would change. A rejection is only a warning, so that the others proceed."""
+    for conflict in conflicts:
+        session.output.line(f"changes to {conflict.resource}:")
+        try:
+            _send_resolution(session, {**option_values, "name": conflict.name, "validate_only": True, "request_id": ""})
+        except ApiError as error:
+            session.output.warn(f"cannot preview conflict {options.short_name(conflict.name)}: {error.message}")
+
+
 def _resolve(session: Session, conflict: conflict_pb2.Conflict, option_values: Mapping[str, Any]) -> None:
+    reply = _send_resolution(session, option_values)
     if controller := option_values["controller"]:
+        outcome = f"conflict resolved: value of {controller} restored"
+    elif reply.already_stored:
+        outcome = "merged value already stored"
+    else:
+        outcome = "merged value stored" if conflict.merged else "conflict resolved: changes merged"
+    present_write(session, reply, f"{outcome} in {conflict.resource}")
+
+
+def _send_resolution(session: Session, option_values: Mapping[str, Any]) -> Any:
+    """Sends the request for --winner or --keep-both, prints its changes, and returns the reply. Raises `ApiError`."""
+    reply: Any
+    if option_values["controller"]:
         reply = send(session, conflict_pb2.RestoreConflictValueRequest(), option_values)
-        present_write(session, reply, f"conflict resolved: value of {controller} restored in {reply.conflict.resource}")
-        return
-    merge = send(session, conflict_pb2.MergeConflictRequest(), option_values)
-    if session.output.is_table:
-        session.output.table(DIFF_HEADERS, _build_diff_rows(merge.merged), "")
-    outcome = "merged value stored" if conflict.merged else "conflict resolved: changes merged"
-    present_write(session, merge, f"{outcome} in {conflict.resource}")
+        diff, empty_note = reply.diff, "no field changes: this value is in effect" if reply.HasField("diff") else ""
+    else:
+        reply = send(session, conflict_pb2.MergeConflictRequest(), option_values)
+        diff, empty_note = reply.merged, "no field changes" if reply.already_stored else ""
+    if session.output.is_table and (diff.changes or empty_note):
+        session.output.table(DIFF_HEADERS, _build_diff_rows(diff), empty_note)
+    return reply
 
 
 def _can_change_many_nodes(conflict: conflict_pb2.Conflict) -> bool:

@@ -94,7 +94,7 @@ async def test_restoring_on_behalf_of_the_master_requires_autonomy(tmp_path: Pat
 async def test_invalid_restorations_are_rejected_with_a_reason(pair: ConflictingPair) -> None:
     conflict = await pair.create_conflict()
     call = pair.zone.api.restore_conflict_value
-    with pytest.raises(InvalidWrite, match="has no value from stranger"):
+    with pytest.raises(InvalidWrite, match=r"has no value from stranger; specify one of: \S+-control, \S+-control$"):
         await call(restore(conflict, "stranger"), as_caller())
     with pytest.raises(InvalidWrite, match="has no value 99 from global-control"):
         await call(restore(conflict, pair.root.name, sequence=99), as_caller())
