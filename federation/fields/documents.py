@@ -31,9 +31,10 @@ type Document = dict[Path, Any]
 
 
 class Settings(dict[Path, Any]):
-    """One level of a configuration. Unlike other objects, it is removed by removing each of its fields.
+    """A nested level of a configuration. Unlike other objects, it is removed by removing each of its fields.
 
-    Clients drop a level together with its last key, which must not overrule a key that another side has added.
+    Clients drop a level together with its last key, which must not overrule a key that another side has added. The top
+    level is different: without it, a component's configuration is not managed at all.
     """
 
 
@@ -97,10 +98,10 @@ _EMPTY: Final = "~empty"
 def to_document(message: Any) -> Document:
     """Returns the fields of a resource or an object. The result refers to parts of `message`."""
     if isinstance(message, Struct):
-        return Settings(
-            ((name,), to_document(value.struct_value) if value.HasField("struct_value") else value)
+        return {
+            (name,): Settings(to_document(value.struct_value)) if value.HasField("struct_value") else value
             for name, value in message.fields.items()
-        )
+        }
     if isinstance(message, LifecycleState):
         return {LIFECYCLE_PATH: message}
     document: Document = {}

@@ -117,10 +117,10 @@ class View:
         changes = self._list_last_changes(path)
         if any(self._has_overruled_removal(parent, changes) for parent in parents):
             return None
-        if "configuration" in path and any(change.changes[path] == OBJECT for change in changes):
+        if "configuration" in path[:-1] and any(change.changes[path] == OBJECT for change in changes):
             # Removing a level of a configuration only removes its keys.
             changes = [change for change in changes if change.changes[path] is not None]
-        elif "configuration" in path and self._was_removal_ignored(path, changes):
+        elif "configuration" in path[:-1] and self._was_removal_ignored(path, changes):
             return None
         values = [change.changes[path] for change in changes]
         if path[0] == "members" and values and all(values):
@@ -145,7 +145,8 @@ class View:
         return any(
             edit.is_concurrent_with(removal) and any(_is_within(path, parent) for path in edit.changes)
             for removal in self.edits
-            if removal.changes.get(parent, OBJECT) not in ((OBJECT, None) if "configuration" in parent else (OBJECT,))
+            if removal.changes.get(parent, OBJECT)
+            not in ((OBJECT, None) if "configuration" in parent[:-1] else (OBJECT,))
             if not all(removal in change.past for change in changes)
             for edit in self.edits
         )
