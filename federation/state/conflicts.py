@@ -29,7 +29,7 @@ from federation.events.merge import (
 )
 from federation.events.names import format_event_name
 from federation.fields.documents import format_path
-from federation.fields.join import FieldMerge, merge_fields
+from federation.fields.join import merge_fields
 from federation.fields.values import closes_conflict, conflicting_writes, find_merged_writes
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import conflict_pb2
@@ -55,6 +55,8 @@ class UnrecordedConflict:
     siblings: dict[Dot, Write] = field(default_factory=dict)
     #: Values that were superseded locally before the conflict was detected, so their content is unavailable.
     unavailable: set[Dot] = field(default_factory=set)
+    #: True if the values have merged automatically.
+    is_merge: bool = False
 
     @property
     def is_complete(self) -> bool:
@@ -93,13 +95,13 @@ class ConflictLedger:
             self._remove_unrecorded(closed)
         # The sides of a field conflict are derived from the siblings, and may have the IDs of earlier writes.
         if writes:
-            self._queue(key, conflict_id, siblings if merge_fields(key, siblings, rank) else writes)
+            self._queue(key, conflict_id, siblings if merge_fields(key, siblings, rank) else writes, is_merge=not sides)
         if _only_carry(siblings, sides) and find_differing_siblings(key, siblings, rank):
-            self._queue(key, compute_conflict_id(key, tuple(write.dot for write in siblings)), siblings)
+            self._queue(key, compute_conflict_id(key, tuple(write.dot for write in siblings)), siblings, is_merge=True)
 
-    def _queue(self, key: Key, conflict_id: str, writes: Siblings) -> None:
+    def _queue(self, key: Key, conflict_id: str, writes: Siblings, *, is_merge: bool) -> None:
         by_dot = {write.dot: write for write in writes}
-        if conflict := self._get_or_create(key, conflict_id, tuple(by_dot)):
+        if conflict := self._get_or_create(key, conflict_id, tuple(by_dot), is_merge=is_merge):
             conflict.siblings.update((dot, by_dot[dot]) for dot in conflict.dots if dot in by_dot)
 
     def record_resolution(
@@ -113,11 +115,7 @@ class ConflictLedger:
         conflict_id = compute_conflict_id(key, write.resolves)
         if conflict_id in self.unrecorded:
             return
-        current_dots = {sibling.dot for sibling in siblings}
-        is_incomplete = any(dot not in current_dots and was_applied(key, dot) for dot in write.resolves)
-        if is_incomplete and not closes_conflict(write):
-            return  # The write that replaced the missing value has been merged and recorded instead.
-        conflict = self._get_or_create(key, conflict_id, write.resolves)
+        conflict = self._get_or_create(key, conflict_id, write.resolves, is_merge=not closes_conflict(write))
         if conflict is None:
             return
         for sibling in siblings:
@@ -174,13 +172,16 @@ class ConflictLedger:
             if dot not in conflict.siblings and dot not in conflict.unavailable:
                 self._awaited.setdefault((conflict.key, dot), set()).add(conflict.conflict_id)
 
-    def _get_or_create(self, key: Key, conflict_id: str, dots: Collection[Dot]) -> UnrecordedConflict | None:
+    def _get_or_create(
+        self, key: Key, conflict_id: str, dots: Collection[Dot], *, is_merge: bool
+    ) -> UnrecordedConflict | None:
         """Gets or creates the unrecorded conflict between `dots`. Returns None if a record already covers them."""
         if conflict_id in self.recorded or (conflict_id != self.open_keys.get(key) and self._is_covered(key, dots)):
             return None
         conflict = self.unrecorded.get(conflict_id)
         if conflict is None:
-            conflict = self.unrecorded[conflict_id] = UnrecordedConflict(key, conflict_id, tuple(sorted(dots)))
+            conflict = UnrecordedConflict(key, conflict_id, tuple(sorted(dots)), is_merge=is_merge)
+            self.unrecorded[conflict_id] = conflict
             self._unrecorded_by_key.setdefault(key, set()).add(conflict_id)
         return conflict
 
@@ -261,10 +262,8 @@ def build_conflict_record(conflict: UnrecordedConflict, rank: Rank, *, resolved:
     """
     key = conflict.key
     writes = tuple(sorted(conflict.siblings.values(), key=lambda write: (rank(key, write), write.dot), reverse=True))
-    merge = None if conflict.unavailable - conflict.siblings.keys() else merge_fields(key, writes, rank)
-    is_merge_id = conflict.conflict_id == compute_conflict_id(key, conflict.dots)
-    if merge and is_merge_id and _only_carry(writes, merge.sides):
-        merge = FieldMerge(merge.value)  # The conflict has a record of its own.
+    is_incomplete = bool(conflict.unavailable - conflict.siblings.keys())
+    merge = None if conflict.is_merge or is_incomplete else merge_fields(key, writes, rank)
     record = records_pb2.ConflictRecord(
         conflict_id=conflict.conflict_id,
         domain=key.domain,
@@ -272,9 +271,9 @@ def build_conflict_record(conflict: UnrecordedConflict, rank: Rank, *, resolved:
         aspect=key.aspect,
         siblings=build_conflict_values(key, merge.sides if merge and merge.sides else writes, rank),
         resolved_when_recorded=resolved,
+        merged=conflict.is_merge,
     )
     if merge:
-        record.merged = not merge.sides
         record.fields.extend(format_path(path)[:_MAX_FIELD_CHARS] for path in merge.paths[:MAX_RECORDED_FIELDS])
         record.violation = merge.violation.message[:_MAX_VIOLATION_CHARS] if merge.violation else ""
         record.protected = any(field_conflict.is_protection for field_conflict in merge.conflicts)

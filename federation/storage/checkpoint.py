@@ -503,4 +503,5 @@ def _encode_unrecorded_conflict(conflict: UnrecordedConflict) -> bytes:
         dots=[dot_to_message(dot) for dot in conflict.dots],
         siblings=pack_writes(conflict.siblings.values()),
         gone=[dot_to_message(dot) for dot in sorted(conflict.unavailable)],
+        merged=conflict.is_merge,
     ).SerializeToString()

@@ -198,6 +198,7 @@ class _Restorer:
                     self._decode_dots(part.dots),
                     {write.dot: write for write in siblings},
                     set(self._decode_dots(part.gone)),
+                    part.merged,
                 )
             )
         for part in self._read_parts("open", snapshot_pb2.OpenConflicts):

@@ -11,7 +11,7 @@ from federation.events.clock import MAX_AHEAD_MS, ms_to_hlc
 from federation.events.codec import Term, Write
 from federation.events.identifiers import Aspect, Dot, Key, Lane, Origin, StreamId
 from federation.events.merge import pick_winner
-from federation.fields.values import closes_conflict, conflicting_writes, find_merged_writes
+from federation.fields.values import conflicting_writes, find_merged_writes
 from federation.rules.restrictions import decision_stream
 from federation.state.deletions import VALUE_ASPECTS
 from federation.state.name_collisions import is_blocked_by_collision
@@ -307,7 +307,7 @@ def _check_merge(fleet: Fleet, states: dict[str, FederationState], stored: Store
         rivals = conflicting_writes(key, siblings, root.rank) or find_merged_writes(key, siblings, root.rank)
         if rivals:
             pairs[key].append(tuple(r.dot for r in rivals))
-        pairs[key].extend(w.resolves for w in writes if w.resolves and not _follows_outdated_merge(w, writes))
+        pairs[key].extend(w.resolves for w in writes if w.resolves)
     for key, groups in pairs.items():
         record = root.authority.records[key.domain]
         master = states[record.master_of_record]
@@ -319,19 +319,6 @@ def _check_merge(fleet: Fleet, states: dict[str, FederationState], stored: Store
             fleet.history.figures.conflicts += 1
             if not any(_values(group, request_of) <= listed for listed in recorded):
                 _fail("I2", f"the conflict of {group} on {key} is not recorded at {master.controller}")
-
-
-def _follows_outdated_merge(write: Write, writes: Iterable[Write]) -> bool:
-    """Returns whether a write follows an automatic merge, one of whose values another write may have replaced first.
-
-    The master-of-record then never has these values together, and records only the merges of their successors.
-    """
-    return not closes_conflict(write) and any(
-        covers(other.context, dot)
-        for other in writes
-        if other.origin != write.origin or other.sequence < write.sequence
-        for dot in write.resolves
-    )
 
 
 def _check_deletions(fleet: Fleet, root: FederationState) -> None:

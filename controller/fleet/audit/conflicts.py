@@ -31,13 +31,14 @@ def build_conflict_entry(
     dots = (Dot(Origin(value.controller, value.incarnation), value.sequence) for value in record.siblings)
     writes: Sequence[Write] = [conflict.siblings[dot] for dot in dots if dot in conflict.siblings]
     merge = merge_fields(key, tuple(conflict.siblings.values()), rank) if record.merged or record.fields else None
-    if merge is None:
-        _explain_whole_value(entry, record)
-    elif merge.sides:
+    if record.merged:
+        controllers = sorted({value.controller for value in record.siblings})
+        entry.message = f"the changes of {' and '.join(controllers)} were merged"
+    elif merge and merge.sides:
         writes = merge.sides
         _explain_fields(entry, key, merge, rank)
     else:
-        entry.message = f"the changes of {' and '.join(list_controllers(writes))} were merged"
+        _explain_whole_value(entry, record)
     if not record.merged:
         names = (format_value_event_name(key.domain, key.aspect, value) for value in record.siblings if value.winner)
         entry.details["winner"] = next(names, "")

@@ -426,3 +426,37 @@ def test_conflict_id_does_not_depend_on_whether_the_winner_is_valid() -> None:
     ]
     assert [bool(merge.violation) for merge in merges] == [False, True]
     assert {side.dot for side in merges[0].sides} == {side.dot for side in merges[1].sides}
+
+
+def test_merge_is_recorded_although_a_successor_of_the_next_write_arrives_first() -> None:
+    root = root_controller()
+    region = child_controller(root, "region-control", "region")
+    zone = child_controller(region, "zone-control", ZONE)
+    for receiver, sender in itertools.permutations((root, region, zone), 2):
+        receiver.may_stamp = True
+        receiver.receive_from(sender)
+
+    def write(writer: MemoryController, **values: str) -> None:
+        body = NODE_SPEC.message(labels=values)
+        writer.submit(lambda p: p.write(ZONE, SUBJECT, NODE_SPEC, body, principal="u", unconfirmed=writer is not zone))
+
+    def deliver(writer: MemoryController, start: int) -> None:
+        for commit in writer.commits[start:]:
+            for batch in commit.batches:
+                if batch.stream.controller == writer.name:
+                    root.receive(writer.name, batch)
+
+    region_start, zone_start = len(region.commits), len(zone.commits)
+    write(region, a="1")
+    write(zone, b="1")
+    zone.receive_from(region)
+    write(zone, a="1", b="1", c="1")
+    region.receive_from(zone)
+    write(region, a="1", b="1", c="1", d="1")
+    deliver(region, region_start)
+    deliver(zone, zone_start)
+
+    [due] = root.state.conflicts.ready_to_record()
+    record = build_conflict_record(due, root.state.rank, resolved=True)
+    assert record.merged
+    assert [value.controller for value in record.siblings] == ["region-control", "zone-control"]
