@@ -56,7 +56,8 @@ class ZoneLogWriter:
                 yield self._commit(large[at : at + LARGE_COMMIT_EVENTS])
 
     def _commit(self, batch: list[Record]) -> tuple[int, bytes]:
-        proposal = Proposal(self.state, self._identity, self._clock, self._signer, time.time_ns() // 1_000_000)
+        now_ms = time.time_ns() // 1_000_000
+        proposal = Proposal(self.state, self._identity, self._clock, self._signer, now_ms, may_stamp=lambda _: True)
         for record in batch:
             write = proposal.write(
                 self._identity.domain,

@@ -211,7 +211,7 @@ class SimulatedZone:
         self._execute(self._session.on_ingested(streams, effect.size, monotonic_ms()))
 
     def _propose(self) -> Proposal:
-        return Proposal(self._state, self._identity, self._clock, self._signer, wall_ms())
+        return Proposal(self._state, self._identity, self._clock, self._signer, wall_ms(), may_stamp=lambda _: True)
 
     def _commit(self, proposal: Proposal) -> None:
         if proposal.is_empty:
