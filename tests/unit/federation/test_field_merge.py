@@ -361,6 +361,7 @@ def test_move_keeps_an_overruled_change(is_carried: bool) -> None:
     if is_carried:
         pair.write(pair.zone, sip(a=2, b=2))
     assert move(pair) == [sip(a=2, b=2), sip(a=3, b=2)]
+    assert len(pair.root.state.siblings(pair.key._replace(domain=OTHER))) == 2
 
 
 def test_move_keeps_a_protection_and_the_later_change_that_it_overruled() -> None:
