@@ -133,6 +133,8 @@ class RolloutCounts:
                 assigned = twin.declaration.merge(rollouts.specs(twin.pins))
                 has_drifted = not all(node.components[n].runs(e) for n, e in assigned.items())
                 return node.has_failed or (has_drifted and rollouts.may_have_lost_writes)
+            case "unchanged" if self._keeps_side_of_aborted_merge(twin):
+                return True
             case "unchanged" | "unapplied":
                 return holds_target and self._runs_target(twin) == (state == "unchanged")
             case "stuck" | "silent":
@@ -140,6 +142,13 @@ class RolloutCounts:
             case "succeeded" if target := self._target:
                 return holds_target and any((node.name, e) in target.steps for e in node.soaked)
         return holds_target
+
+    def _keeps_side_of_aborted_merge(self, twin: Twin) -> bool:
+        """Returns whether a node has a revision that the aborted revision has merged. It then ignores the target."""
+        edits = self._rollouts.edits[self._policy]
+        merge, pinned = edits.get(self._status.revision), edits.get(twin.pins.get(self._policy, ""))
+        is_aborted = self._status.state == rollout_pb2.ROLLOUT_STATE_ABORTED
+        return bool(is_aborted and merge and merge.parents and pinned and pinned.writes < merge.writes)
 
     def _runs_target(self, twin: Twin) -> bool:
         """Returns whether a node runs the assigned values of the target's components."""
