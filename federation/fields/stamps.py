@@ -94,7 +94,7 @@ def read_unstamped(write: Write) -> StampedValue:
 def read_stamped(write: Write) -> StampedValue | None:
     """Returns a write's value with its stamps, or None if the write has no valid stamps."""
     event = write.event()
-    stamps = event.stamps.stamps
+    stamps = event.stamps.stamps[: _MAX_ACCEPTED_STAMPS + 1]  # Slicing a repeated field is faster than iterating.
     if not event.HasField("stamps") or len(stamps) > _MAX_ACCEPTED_STAMPS:
         return None
     value = read_unstamped(write)
@@ -105,7 +105,7 @@ def read_stamped(write: Write) -> StampedValue | None:
             value.base = change
         removed = stamp.removed_fields[:]
         value.removed.update(removed)
-        for digest in (*stamp.fields, *removed):
+        for digest in stamp.fields[:] + removed:
             changes[digest] = (*changes.get(digest, ()), change)
         for overruled in stamp.overruled if write.has_overruled else ():
             try:
@@ -133,9 +133,9 @@ def keeps_all_stamps(write: Write) -> bool:
     event = write.event()
     if not event.HasField("stamps"):
         return False
-    if not event.stamps.stamps:  # The key's first write.
+    if not (stamps := event.stamps.stamps[:]):  # The key's first write.
         return not to_document(write.body())
-    return all(stamp.HasField("dot") for stamp in event.stamps.stamps)
+    return all(stamp.HasField("dot") for stamp in stamps)
 
 
 def _decode_change(stamp: FieldStamps.Stamp, write: Write) -> Write:
@@ -207,17 +207,16 @@ def encode_stamps(value: StampedValue) -> FieldStamps:
 def _add_stamp(message: FieldStamps, change: Write) -> FieldStamps.Stamp:
     if change is OWN_CHANGE:
         return message.stamps.add()
-    event, alias = change.event(), find_alias(change)
-    return message.stamps.add(
-        dot=dot_to_message(change.dot),
-        alias=dot_to_message(alias) if alias else None,
-        hlc=change.hlc,
-        term=change.term,
-        principal=change.principal,
-        unconfirmed=change.unconfirmed,
-        last_write_wins=event.last_write_wins,
-        by_non_master=event.by_non_master,
-    )
+    # Assignments are faster than keyword arguments, and every write copies all inherited stamps.
+    stamp, event = message.stamps.add(), change.event()
+    dot = stamp.dot
+    (dot.controller, dot.incarnation), dot.sequence = change.origin, change.sequence
+    stamp.hlc, stamp.principal, stamp.unconfirmed = change.hlc, change.principal, change.unconfirmed
+    stamp.last_write_wins, stamp.by_non_master = event.last_write_wins, event.by_non_master
+    stamp.term.extend(change.term)
+    if alias := find_alias(change):
+        stamp.alias.CopyFrom(dot_to_message(alias))
+    return stamp
 
 
 def _get_age_order(changes: Iterable[Write]) -> float:
