@@ -47,12 +47,6 @@ def find_observe_only_domains(state_view: StateView, domain: str) -> list[str]:
     return [name for name in related_domains if _read_live_spec(state_view, name).observe_only]
 
 
-def find_observe_only_domain(state_view: StateView, domain: str) -> str:
-    """Returns the topmost domain that makes `domain` observe-only, or an empty string."""
-    path = path_to(state_view, domain)
-    return next((name for name in path if _read_live_spec(state_view, name).observe_only), "")
-
-
 def path_to(state_view: StateView, domain: str) -> Sequence[str]:
     """Returns the domains from the root down to `domain`, or just `domain` if its ancestors are unknown."""
     return get_authority_table(state_view).get_path(domain) or (domain,)

@@ -20,10 +20,9 @@ from functools import partial
 from controller.errors.exceptions import JournalError
 from controller.eventlog.errors import LogError
 from controller.fleet.assignment.assigned import Assignments
-from controller.fleet.assignment.backlog_holds import is_command_held, lift_backlog_holds
+from controller.fleet.assignment.backlog_holds import lift_backlog_holds
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.permits import PermitDrafter, awaits_permit
-from controller.fleet.assignment.redundancy_groups import find_group_wait, find_touched_components
 from controller.fleet.assignment.restore_review import lift_hold
 from controller.fleet.commands.cancellations import read_cancellations
 from controller.fleet.commands.deliverer import (
@@ -61,7 +60,9 @@ from controller.fleet.commands.messages import (
 from controller.fleet.commands.rejections import Rejections
 from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.commands.window import CommandKey
-from controller.fleet.desired.change_rules import check_levels, get_inherited_freezes
+from controller.fleet.gate.case import Wait
+from controller.fleet.gate.changes import describe_command
+from controller.fleet.gate.rules import Gate
 from controller.fleet.lifecycle.transitions import accepts_command
 from controller.fleet.state_view import StateView, set_time
 from controller.nodelink.command_results import prepare_result
@@ -87,7 +88,7 @@ from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
 from souverix.command_reasons import INTERRUPTED, NOT_STARTED, RESULT_REASONS, RUNNING
-from souverix.v1 import command_pb2
+from souverix.v1 import command_pb2, drift_pb2
 
 _log = logging.getLogger(__name__)
 
@@ -143,6 +144,7 @@ class Dispatcher:
         #: Recreated in every round, because they cache replicated state.
         self._desired_states = DesiredStates(replica.state)
         self._rejections = Rejections(replica.state)
+        self._gate = Gate(replica.state, replica.nodes.groups.find_known_nodes, 0)
 
     # Link callbacks.
 
@@ -211,6 +213,8 @@ class Dispatcher:
         self._desired_states = DesiredStates(self._replica.state)
         self._rejections = Rejections(self._replica.state)
         now_ms = self._clock.now_ms()
+        # With one time for the whole round, a window that opens during it cannot let a later command go first.
+        self._gate = Gate(self._replica.state, self._replica.nodes.groups.find_known_nodes, now_ms, has_links=True)
         effects = [effect for item in inputs for effect in deliverer.step(item, now_ms)]
         self._deliverer, self._round = deliverer, _plan_round(effects + deliverer.tick(now_ms))
 
@@ -281,10 +285,8 @@ class Dispatcher:
             random.random,
             self._find_rejection,
             self._is_returning,
-            self._may_change,
+            self._find_waits,
             self._awaits_permit,
-            self._find_blocking_group,
-            self._is_held,
             has_recovered=self._has_recovered,
         )
         effects: list[Effect] = []
@@ -381,37 +383,21 @@ class Dispatcher:
         lifecycle = LIFECYCLE.read(self._replica.state, command.domain, f"nodes/{node}")
         return self._rejections.find(command, node) if accepts_command(lifecycle, command.action) else "NODE_ISOLATED"
 
-    def _is_held(self, command: CommandForNodes, node: str) -> bool:
-        state, domain, subject = self._replica.state, command.domain, get_command_subject(command.command_id)
-        if is_command_held(state, domain, subject, node):
+    def _find_waits(self, command: CommandForNodes, node: str) -> list[Wait]:
+        state, domain = self._replica.state, command.domain
+        assigned_node = self._desired_states.read_node(domain, node)
+        waits = self._gate.find_waits(assigned_node, describe_command(assigned_node, command))
+        if any(wait.reason == drift_pb2.WAIT_REASON_BACKLOG_HOLD for wait in waits):
             self._held_targets[node] = DeliveryTarget(domain, command.command_id, node)
-            return True
-        # The commit that has ended a hold can bring a cancellation that the deliverer has not been told about yet.
-        if not self._changed_commands:
-            return False
-        cancellations = read_cancellations(state, domain, subject)
-        return cancellations.for_all is not None or node in cancellations.nodes
+        elif self._changed_commands:
+            # The commit that has ended a hold can bring a cancellation that the deliverer has not been told about yet.
+            cancellations = read_cancellations(state, domain, get_command_subject(command.command_id))
+            if cancellations.for_all is not None or node in cancellations.nodes:
+                return [Wait(drift_pb2.WAIT_REASON_BACKLOG_HOLD, "the command is being cancelled")]
+        return waits
 
     def _awaits_permit(self, command: CommandForNodes, node: str) -> bool:
         return awaits_permit(self._replica.state, command, node, self._clock.now_ms())
-
-    def _find_blocking_group(self, command: CommandForNodes, node: str) -> str:
-        """Returns the name of the redundancy group that denies a command its permit, or an empty string."""
-        find_nodes = self._replica.nodes.groups.find_known_nodes
-        touched = find_touched_components(command.action)
-        wait = find_group_wait(self._replica.state, find_nodes, command.domain, node, touched)
-        return wait.group.name if wait else ""
-
-    def _may_change(self, command: CommandForNodes, node: str) -> bool:
-        """Returns whether freezes, constraints and the command's job, if any, allow a change to a node now."""
-        domain, now_ms = command.domain, self._clock.now_ms()
-        if command.job:
-            find_nodes = self._replica.nodes.groups.find_known_nodes
-            return self._desired_states.may_start_job_command(domain, node, command.command_id, now_ms, find_nodes)
-        if command.obeys_constraints:
-            return not self._desired_states.check_change(domain, node, now_ms).reasons
-        levels = get_inherited_freezes(self._replica.state, domain, command.override_domain)
-        return not check_levels(levels, now_ms).reasons
 
     def _can_send_commands(self, link: Link) -> bool:
         """Returns whether commands may be sent over a link.
@@ -464,16 +450,22 @@ class Dispatcher:
     # Effects.
 
     async def _request_permits(self, journal: Journal, deliverer: Deliverer) -> None:
-        """Commits the requested permits that the groups allow. The deliverer repeats the other requests later."""
+        """Commits the requested permits that the gate allows. The deliverer repeats the other requests later."""
         groups, requests = self._replica.nodes.groups, self._round.permit_requests
 
         def draft(proposal: Proposal, targets: list[DeliveryTarget]) -> list[DeliveryTarget]:
-            drafter = PermitDrafter(proposal, groups.find_nodes)
-            return [
-                target
-                for target in targets
-                if not drafter.request(target.domain, target.node, command_id=target.command_id)
-            ]
+            gate = Gate(proposal, groups.find_nodes, self._clock.now_ms(), has_links=True)
+            drafter, desired_states, decided = PermitDrafter(proposal, gate), DesiredStates(proposal), []
+            for domain, command_id, node in targets:
+                write = proposal.winner(Key(domain, get_command_subject(command_id), COMMAND))
+                if write is None:
+                    continue
+                assigned_node = desired_states.read_node(domain, node)
+                change = describe_command(assigned_node, command_from_record(domain, write.body(), write.hlc))
+                # The deliverer must also learn that a partner has just taken the last free place.
+                if gate.find_waits(assigned_node, change) or drafter.grant(domain, node, command_id=command_id):
+                    decided.append(DeliveryTarget(domain, command_id, node))
+            return decided
 
         for start in range(0, len(requests) if groups.is_ready else 0, PERMITS_PER_COMMIT):
             batch = requests[start : start + PERMITS_PER_COMMIT]

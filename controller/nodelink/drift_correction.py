@@ -7,11 +7,11 @@ A node receives its desired state when its session is unlocked and whenever that
 import asyncio
 from collections.abc import Callable, Iterator
 
-from controller.fleet.assignment.desired_state import DesiredStates
-from controller.fleet.assignment.permits import Changes, find_recheck_ms
+from controller.fleet.assignment.desired_state import DesiredStates, MaintainedState
+from controller.fleet.assignment.permits import find_recheck_ms
 from controller.fleet.assignment.redundancy_groups import read_permit
 from controller.fleet.assignment.report import read_latest_report
-from controller.fleet.revisions.history import REVISION_ASPECTS
+from controller.fleet.gate import rules
 from controller.fleet.supply.config_files import add_labels
 from controller.fleet.supply.pin_rotations import collect_pin_rotations
 from controller.nodelink.link import Link
@@ -27,29 +27,17 @@ from controller.scheduling.work_queue import WorkQueue
 from controller.telemetry import catalogue
 from federation.events.aspects import (
     ACTUAL_STATE,
-    ARTIFACT,
-    ARTIFACT_VERDICT,
     AUTHORITY,
-    BACKLOG_LIFT,
-    DESIRED_STATE,
-    DOMAIN_SPEC,
     EXISTENCE,
     INVENTORY,
-    LIFECYCLE,
-    NODE_ASSIGNMENT,
-    NODE_SPEC,
-    PLACEMENT,
-    RELEASE_CLAIM,
-    RESTORE_HOLD,
-    ROLLOUT_EXCEPTION,
-    STREAM_REVOKED,
-    SUPPLY_POLICY,
+    LINK_STATE,
     TIMESTAMP_CAP,
     WRAPPED_SECRET_KEY,
 )
 from federation.state.applied import AppliedCommit
 from souverix.agent.v1 import action_pb2, nodelink_pb2
 from souverix.trust.secret_messages import desired_state_digest
+from souverix.v1 import drift_pb2
 
 #: Maximum interval between checks of a node with a maintenance window, in case the system clock is adjusted.
 MAX_WAIT_S = 600.0
@@ -57,14 +45,11 @@ MAX_WAIT_S = 600.0
 #: Interval between permit requests of a node that waits for its redundancy group, in case no commit wakes it.
 PERMIT_RETRY_S = 30.0
 
-#: Aspects that affect the desired state of a single node.
-_NODE_ASPECTS = (DESIRED_STATE, NODE_SPEC, LIFECYCLE, NODE_ASSIGNMENT, PLACEMENT, RESTORE_HOLD, BACKLOG_LIFT)
+#: Aspects that affect the desired state of a single node. Most reports do not, so they are handled separately.
+_NODE_ASPECTS = rules.NODE_ASPECTS - {ACTUAL_STATE, LINK_STATE}
 
 #: Aspects that affect all nodes in a domain and its subdomains.
-_DOMAIN_ASPECTS = (
-    *REVISION_ASPECTS, DOMAIN_SPEC, SUPPLY_POLICY, ARTIFACT, ARTIFACT_VERDICT, TIMESTAMP_CAP, AUTHORITY, RELEASE_CLAIM,
-    WRAPPED_SECRET_KEY, ROLLOUT_EXCEPTION, STREAM_REVOKED,
-)  # fmt: skip
+_DOMAIN_ASPECTS = rules.DOMAIN_ASPECTS | {TIMESTAMP_CAP, AUTHORITY, WRAPPED_SECRET_KEY}
 
 #: Subject prefixes of the resources whose deletion affects desired state.
 _DELETABLE_PREFIXES = ("policies/", "artifacts/")
@@ -111,14 +96,16 @@ class DriftCorrector:
             for link in self._links:
                 self.link_opened(link)
             while True:
-                to_send = []
+                to_send, now_ms = [], self._replica.steady_clock.now_ms()
+                gate = rules.Gate(
+                    self._replica.state, self._replica.nodes.groups.find_known_nodes, now_ms, has_links=True
+                )
                 for node in self._nodes.pop_due():
                     with self._nodes.attempt(node):
                         node_link, requeue_s = self._links.get(node), None
                         if node_link is not None and _is_ready(node_link):
                             self._send_rotations(node_link)
-                            now_ms = self._replica.steady_clock.now_ms()
-                            target = self._desired_states.maintained_state(node_link.domain, node, now_ms)
+                            target = self._desired_states.maintained_state(node_link.domain, node, gate)
                             config = target.apply
                             state = self._replica.state
                             add_labels(state, node_link.domain, f"nodes/{node}", config)
@@ -127,7 +114,7 @@ class DriftCorrector:
                             node_link.awaits_report = target.awaits_report
                             node_link.applied_specs = self._read_applied_specs(node_link)
                             self.withheld.pop(node, None)
-                            if self._desired_states.is_backlog_held(node_link.domain, node):
+                            if any(wait.reason == drift_pb2.WAIT_REASON_BACKLOG_HOLD for wait in target.waits):
                                 self._held_nodes.add(node)
                             if target.upcoming:
                                 self.withheld[node] = target.upcoming
@@ -135,7 +122,7 @@ class DriftCorrector:
                             if target.until_ms is not None:
                                 requeue_s = min(MAX_WAIT_S, (target.until_ms - now_ms) / 1000)
                             if target.group_changes is not None:
-                                recheck_s = self._review_permit(node_link, target.group_changes, now_ms)
+                                recheck_s = self._review_permit(node_link, target, now_ms)
                                 requeue_s = min(recheck_s, MAX_WAIT_S if requeue_s is None else requeue_s)
                         self._nodes.done(node, requeue_s)
                 planned_applies = [
@@ -149,12 +136,12 @@ class DriftCorrector:
                     await self._commit_permits(journal)
                 await self._nodes.wait()
 
-    def _review_permit(self, link: Link, changes: Changes, now_ms: int) -> float:
+    def _review_permit(self, link: Link, target: MaintainedState, now_ms: int) -> float:
         """Queues any write that a grouped node's permit needs, and returns the seconds until the next review."""
-        self._permits.review(link, changes, now_ms)
+        is_waiting = self._permits.review(link, target, now_ms)
         recheck_ms = find_recheck_ms(read_permit(self._replica.state, link.domain, link.node), now_ms)
         delay_s = MAX_WAIT_S if recheck_ms is None else (recheck_ms - now_ms) / 1000
-        return min(delay_s, PERMIT_RETRY_S) if link.node in self._permits.pending else delay_s
+        return min(delay_s, PERMIT_RETRY_S) if is_waiting else delay_s
 
     async def _commit_permits(self, journal: Journal) -> None:
         """Commits the pending permits. A node with a scheduled connection stays connected if it has received one."""
@@ -175,9 +162,11 @@ class DriftCorrector:
                 link.send(nodelink_pb2.ConnectResponse(pin_rotations=rotations))
 
     def _read_applied_specs(self, link: Link) -> int:
-        """Returns a hash of the specs that a node reports as applied."""
+        """Returns a hash of the specs that a node reports as applied, and of the commands that its hooks postpone."""
         report = read_latest_report(self._replica.state, link.domain, f"nodes/{link.node}")
-        return hash(tuple(report.applied_specs().items()))
+        return hash(
+            (*report.applied_specs().items(), *(state.drain.is_for_command for state in report.actual.components))
+        )
 
     def _on_commit(self, applied_commit: AppliedCommit) -> None:
         self._nodes.add_all(self._permits.pop_affected(applied_commit))
@@ -188,7 +177,7 @@ class DriftCorrector:
             node = key.subject.partition("/")[2]
             if self._links.get(node) is not None:
                 self._nodes.add(node)
-        for key in applied_commit.select_keys(ACTUAL_STATE, INVENTORY):
+        for key in applied_commit.select_keys(ACTUAL_STATE, INVENTORY, LINK_STATE):
             link = self._links.get(key.subject.partition("/")[2])
             if link is not None and (link.awaits_report or link.applied_specs != self._read_applied_specs(link)):
                 link.awaits_desired_state = True

@@ -8,8 +8,9 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
-from controller.fleet.assignment.desired_state import DesiredStates
-from controller.fleet.assignment.permits import Changes, PermitDrafter, is_permit_outdated
+from controller.fleet.assignment.desired_state import DesiredStates, MaintainedState
+from controller.fleet.assignment.permits import PermitDrafter, is_permit_outdated
+from controller.fleet.gate.rules import Gate
 from controller.nodelink.link import Link
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
@@ -36,11 +37,21 @@ class PermitKeeper:
         #: By node ID, the nodes to evaluate again when that node's records change.
         self._waiters: dict[str, set[str]] = {}
 
-    def review(self, link: Link, changes: Changes, now_ms: int) -> None:
-        """Adds a grouped node to `pending` if its permit does not suit the changes that it has yet to make."""
-        state, find_nodes = self._replica.state, self._replica.nodes.groups.find_known_nodes
-        if is_permit_outdated(state, find_nodes, link.domain, link.node, changes, now_ms):
+    def review(self, link: Link, target: MaintainedState, now_ms: int) -> bool:
+        """Adds a grouped node to `pending` if its permit does not suit the changes that it has yet to make.
+
+        Returns whether the node waits for a permit or for its partners.
+        """
+        if is_permit_outdated(self._replica.state, link.domain, link.node, target.group_changes or {}, now_ms):
             self.pending[link.node] = link
+        return self._watch_partners(link.node, target) or link.node in self.pending
+
+    def _watch_partners(self, node: str, target: MaintainedState) -> bool:
+        """Arranges for a node to be evaluated again when a partner that it waits for changes, if there is one."""
+        blockers = [blocker for wait in target.waits if wait.group for blocker in wait.group.blockers]
+        for blocker in blockers:
+            self._waiters.setdefault(blocker, set()).add(node)
+        return bool(blockers)
 
     def is_due(self, *, is_idle: bool) -> bool:
         """Returns whether to call `commit` now. `is_idle` is whether no other node is about to be reviewed."""
@@ -49,7 +60,7 @@ class PermitKeeper:
         )
 
     async def commit(self, journal: Journal) -> None:
-        """Grants, withdraws or returns the pending permits, as far as the groups allow, and empties `pending`."""
+        """Grants or returns the pending permits, as far as the groups allow, and empties `pending`."""
         links, self.pending = list(self.pending.values()), {}
         for start in range(0, len(links), PERMITS_PER_COMMIT):
             if self._replica.nodes.groups.is_ready:
@@ -66,13 +77,11 @@ class PermitKeeper:
 
     def _draft(self, proposal: Proposal, links: list[Link]) -> None:
         """Evaluates the nodes again, because their records may have changed since `review`."""
-        desired_states, now_ms = DesiredStates(proposal), self._replica.steady_clock.now_ms()
-        drafter = PermitDrafter(proposal, self._replica.nodes.groups.find_nodes)
+        replica = self._replica
+        gate = Gate(proposal, replica.nodes.groups.find_nodes, replica.steady_clock.now_ms(), has_links=True)
+        desired_states, drafter = DesiredStates(proposal), PermitDrafter(proposal, gate)
         for link in links:
-            domain, node = link.domain, link.node
-            changes = desired_states.maintained_state(domain, node, now_ms).group_changes
-            if changes is None:
-                continue
-            groups = desired_states.find_excepted_groups(domain, node, changes, now_ms)
-            for blocker in drafter.update(domain, node, changes, groups, now_ms):
-                self._waiters.setdefault(blocker, set()).add(node)
+            target = desired_states.maintained_state(link.domain, link.node, gate)
+            if target.group_changes is not None:
+                drafter.update(link.domain, link.node, target.group_changes)
+                self._watch_partners(link.node, target)

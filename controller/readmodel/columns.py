@@ -16,11 +16,11 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.fleet.state_view import StateView
+from controller.fleet.twin.waits import Turns
 from controller.readmodel.drift_cache import DIGEST_BYTES, DomainInputs, DriftComparison, RowInputs
 from controller.readmodel.ids import GROWTH_FRACTION, INITIAL_ROWS, IdIndex
 from controller.readmodel.node_summary import COLUMNS, NodeSummary, build_summary
 from controller.readmodel.totals import COUNTED_FIELDS, EVIDENCE_FIELDS, Totals
-from souverix.v1.drift_pb2 import DriftDelay
 
 
 class Interner[V: Hashable]:
@@ -142,8 +142,8 @@ class NodeColumns:
         #: Given rows and a time in ms, counts each node's pending rollouts. None if unavailable, as in historical
         #: views.
         self.pending_rollouts: Callable[[npt.NDArray[np.int64], int], Column] | None = None
-        #: Given a row and a time in ms, fills in why the node's update is delayed. None if unavailable.
-        self.explain_wait: Callable[[int, int, DriftDelay], None] | None = None
+        #: Given a row and a time in ms, returns the rollouts that have yet to start on the node. None if unavailable.
+        self.find_turns: Callable[[int, int], Turns] | None = None
         self.ids = IdIndex()
         self.values: dict[str, Interner[Any]] = {
             column_name: Interner(default) for column_name, default in INTERNED_COLUMNS.items()

@@ -128,6 +128,14 @@ def list_changes(write: Write, *, ignored: Path) -> list[Write]:
     return [value.base, *listed_changes] if value.document else listed_changes
 
 
+def find_author(siblings: Iterable[Write], example: Any) -> str:
+    """Returns the principal who last set the field that `example` has. The result is empty if no stamp says so."""
+    [path] = to_document(example)
+    values = (value for value in map(read_stamped, siblings) if value is not None and path in value.document)
+    changes = (change for value in values for change in value.changes.get(digest_path(path), (value.base,)))
+    return max(((change.hlc, change.principal) for change in changes), default=(0, ""))[1]
+
+
 def keeps_all_stamps(write: Write) -> bool:
     """Returns whether a write changes no field, so that it cannot overrule a concurrent change."""
     event = write.event()

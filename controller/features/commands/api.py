@@ -156,10 +156,10 @@ class CommandService(ServicePart):
         )
         if request.validate_only:
             snapshot = await self._take_snapshot(list(records))
-            reply.forecasts.extend(
-                forecast_targets(snapshot, self._state, command_from_record(domain, record, ms_to_hlc(snapshot.now_ms)))
-                for domain, record in records.items()
-            )
+            find_nodes = self._replica.nodes.groups.find_known_nodes
+            for domain, record in records.items():
+                command = command_from_record(domain, record, ms_to_hlc(snapshot.now_ms))
+                reply.forecasts.append(await forecast_targets(snapshot, self._state, find_nodes, command))
         return reply
 
     def _add_waits(self, command: command_pb2.Command, is_visible: DomainVisibility) -> None:

@@ -20,10 +20,10 @@ from controller.features.nodes.aged_nodes import ROWS_PER_SLICE, AgedNodes
 from controller.features.nodes.basic_view import can_fill_basic_view, fill_basic_view, reduce_to_basic_view
 from controller.features.nodes.causes import sources_by_path
 from controller.features.nodes.clusters import ClusterMembers, find_cluster_members
+from controller.features.nodes.waits import NodeWaits
 from controller.features.nodes.watched_reachability import WatchedReachability
 from controller.fleet.assignment.record import describe_steps
 from controller.fleet.assignment.resolution import resolve_approved_release
-from controller.fleet.desired.change_rules import check_change_allowed
 from controller.fleet.desired.effective import get_declared_versions, get_policy_to_follow
 from controller.fleet.domain_rules import path_to
 from controller.fleet.enrollment.hardware import ENTRIES, MANUFACTURERS
@@ -39,7 +39,6 @@ from controller.fleet.twin.compliance import Compliance
 from controller.fleet.twin.component_views import fill_target_versions, target_versions
 from controller.fleet.twin.connectivity import explain_unknown, get_reported_until_ms, synced_ms
 from controller.fleet.twin.drift import DriftAnalyzer
-from controller.fleet.twin.drift_delays import explain_delays
 from controller.fleet.twin.field_masks import apply_read_mask, apply_read_mask_in_place, check_mask
 from controller.fleet.twin.fields import parse_resource_id
 from controller.fleet.twin.freshness import Freshness
@@ -80,7 +79,7 @@ from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.state.name_collisions import collision_key
 from federation.state.scan import StateScan
-from souverix.v1 import drift_pb2, node_pb2, reads_pb2
+from souverix.v1 import node_pb2, reads_pb2
 from souverix.v1.drift_pb2 import DRIFT_STATE_DRIFTING
 
 #: A function that fills an empty Node message from the node's records, like `fill_node`.
@@ -114,12 +113,12 @@ class NodeReads(ServicePart):
             if (past_home := find_node_placement(state_view, subject)) is not None:
                 self._replica.authorizer.check_domain(method_for_request(request), caller, past_home.domain)
         with_drift = _needs_drift(request.read_mask)
-        node = build_full_node(state_view, subject, freshness, with_drift=with_drift)
+        waits = NodeWaits(state_view, freshness, None if request.HasField("as_of_time") else self._replica.nodes)
+        node = build_full_node(state_view, subject, freshness, waits, with_drift=with_drift)
         if not request.HasField("as_of_time"):
             local_events = self._replica.histories.get_transitions(subject, LOCAL_EVENT)
             fill_update_history(node, (write.body() for write in local_events))
             if with_drift:
-                self._explain_waits(node, freshness)
                 self._fill_pending_rollouts(node, freshness.now_ms)
         transitions = allowed_transitions(get_lifecycle_stage(LIFECYCLE.read(state_view, node.domain, subject)))
         if get_lifecycle_stage(node.lifecycle) is LifecycleStage.DEGRADED:
@@ -128,24 +127,6 @@ class NodeReads(ServicePart):
             node=apply_read_mask(request.read_mask, node),
             allowed_transitions=[f"LIFECYCLE_TRANSITION_{trigger.name}" for trigger in transitions],
         )
-
-    def _explain_waits(self, node: node_pb2.Node, freshness: Freshness) -> None:
-        """Fills in why the node is waiting in each rollout, based on the same read model that the scheduler uses."""
-        nodes = self._replica.nodes
-        rollout_delays = [
-            candidate
-            for candidate in node.drift.delays
-            if candidate.reason == drift_pb2.DELAY_REASON_ROLLOUT and candidate.policy
-        ]
-        row = nodes.read_now(node.name) if rollout_delays else None
-        for delay in rollout_delays:
-            if not freshness.schedules(node.domain) and freshness.is_disconnected(node.domain):
-                delay.reason = drift_pb2.DELAY_REASON_CONNECTION
-                link = "between syncs" if freshness.is_between_syncs(node.domain) else "disconnected"
-                link = "air-gapped" if freshness.is_air_gapped(node.domain) else link
-                delay.message += f" (last known state; domain {node.domain} is {link})"
-            elif row is not None and nodes.columns.explain_wait:
-                nodes.columns.explain_wait(row, freshness.now_ms, delay)
 
     def _fill_pending_rollouts(self, node: node_pb2.Node, now_ms: int) -> None:
         """Fills in the number of rollouts that have yet to update the node."""
@@ -249,7 +230,12 @@ def _build_batches(nodes: list[node_pb2.Node], token: str) -> list[node_pb2.Watc
 
 
 def build_full_node(
-    state_view: StateView, subject: str, freshness: Freshness, *, with_drift: bool = True
+    state_view: StateView,
+    subject: str,
+    freshness: Freshness,
+    waits: NodeWaits | None = None,
+    *,
+    with_drift: bool = True,
 ) -> node_pb2.Node:
     """Builds the full view of a node, including its effective desired state.
 
@@ -257,6 +243,7 @@ def build_full_node(
         state_view: The current or historical state to read.
         subject: The node's resource name, "nodes/{id}".
         freshness: The query time, and how current this controller's data about each domain is.
+        waits: Explains why changes wait. By default, it reads nothing but `state_view`.
         with_drift: Whether to compute the node's detailed drift.
 
     Raises:
@@ -276,12 +263,8 @@ def build_full_node(
     node.effective_desired_state.decided_by.update(sources_by_path(desired_state))
     node.assigned_revisions.update({policy.name: policy.revision for policy in assignment.effective.policies})
     node.steps.extend(describe_steps(state_view, node.domain, subject))
-    verdict = check_change_allowed(state_view, location.placement.domain, subject, desired_state, freshness.now_ms)
-    if verdict.reasons:
-        blocker = node.effective_desired_state.change_blocker
-        blocker.reasons.extend(verdict.reasons)
-        if verdict.until_ms is not None:
-            set_time(blocker.end_time, verdict.until_ms)
+    waits = waits or NodeWaits(state_view, freshness, None)
+    waits.fill_change_blocker(node, assignment)
     for field, version in get_declared_versions(desired_state.desired).items():
         if supply_policy.admits(node.domain, version, field.component):
             release = resolve_approved_release(assignment, desired_state, field.component, version)
@@ -306,7 +289,7 @@ def build_full_node(
         until_ms = freshness.confirmed_ms(node.domain, until_ms)
         node.drift.CopyFrom(drift.to_message(details=True, until_ms=until_ms))
         fill_drift_gauge_time(node, freshness, has_limits=drift.has_limits)
-        node.drift.delays.extend(explain_delays(drift))
+        waits.fill(node, drift)
         pending_updates(drift).fill(node)
     fill_last_known_good(node, ACTUAL_STATE.read(state_view, node.domain, subject), supply_policy)
     return node
@@ -692,5 +675,5 @@ def _fill_trust_from_summary(node: node_pb2.Node, summary: NodeSummary, concerns
 
 def _needs_drift(mask: Any) -> bool:
     """Returns whether a read mask selects drift or any field that is derived from drift."""
-    drift_dependent_fields = ("*", "drift", "connectivity", "last_known_good")
+    drift_dependent_fields = ("*", "drift", "connectivity", "last_known_good", "waits")
     return not mask.paths or any(path.partition(".")[0] in drift_dependent_fields for path in mask.paths)

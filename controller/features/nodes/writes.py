@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from controller.auth.caller import Caller
+from controller.features.nodes.waits import NodeWaits
 from controller.fleet.assignment.membership import move_assigned_node
 from controller.fleet.assignment.record import find_step_in_progress, read_assignment
 from controller.fleet.drift_waivers import check_waiver, with_waiver, without_waiver
@@ -12,7 +13,6 @@ from controller.fleet.state_view import StateView, timestamp
 from controller.fleet.twin.connectivity import get_reported_until_ms
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.drift import DriftAnalyzer
-from controller.fleet.twin.drift_delays import explain_delays
 from controller.fleet.twin.field_masks import apply_update_mask, split_update_mask
 from controller.fleet.twin.fields import check_desired_state, parse_resource_id
 from controller.fleet.twin.last_known import fill_drift_gauge_time
@@ -281,7 +281,7 @@ async def write_node(replica: Replica, change: NodeWrite, caller: Caller, *, wit
             until_ms = freshness.confirmed_ms(reply.node.domain, until_ms)
             reply.node.drift.CopyFrom(drift.to_message(details=True, until_ms=until_ms))
             fill_drift_gauge_time(reply.node, freshness, has_limits=drift.has_limits)
-            reply.node.drift.delays.extend(explain_delays(drift))
+            NodeWaits(state_view, freshness, None).fill(reply.node, drift)
 
     return await write(replica, change.request, caller, change.domain, change.subject, change.decide, fill_reply)
 

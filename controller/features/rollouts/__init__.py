@@ -8,7 +8,7 @@ from controller.features.rollouts.gauges import RolloutGauges
 from controller.features.rollouts.graph_source import classify_nodes
 from controller.features.rollouts.jobs import JobMethods
 from controller.features.rollouts.merge_reconciler import MergeRevisionReconciler
-from controller.features.rollouts.pending import explain_wait, pending_rollouts
+from controller.features.rollouts.pending import find_turns, pending_rollouts
 from controller.features.rollouts.prefetch import ReleasePrefetcher
 from controller.features.rollouts.reconciler import RolloutReconciler
 from controller.features.rollouts.reports import RolloutReports
@@ -32,4 +32,4 @@ def install(host: Host) -> None:
         host.add_gauges(gauges.gauges)
     columns = replica.nodes.columns
     columns.pending_rollouts = partial(pending_rollouts, replica.state, columns)
-    columns.explain_wait = partial(explain_wait, replica.state, columns, replica.nodes.groups)
+    columns.find_turns = partial(find_turns, replica.state, columns, replica.nodes.groups)

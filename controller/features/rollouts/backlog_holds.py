@@ -10,20 +10,18 @@ from controller.features.rollouts.nodes import NodeClass, RolloutSelection
 from controller.features.rollouts.rollout import Rollout
 from controller.features.rollouts.waves import Rows
 from controller.fleet.assignment.assigned import Assignments
-from controller.fleet.assignment.backlog_holds import find_node_holds, find_rollout_holds, holds_node
+from controller.fleet.assignment.backlog_holds import find_node_holds, holds_node
 from federation.state.state import FederationState
 
 
 def find_held_nodes(state: FederationState, rollout: Rollout, selection: RolloutSelection) -> Rows:
     """Returns the indexes of the nodes in `selection` that could start a step, but are held."""
-    domain, history = rollout.domain_rollout.domain, rollout.history
-    revisions = [revision.rollout for revision in history.revisions] if history else filter(None, [rollout.id])
-    rollout_holds = find_rollout_holds(state, rollout.domain_rollout, revisions)
+    domain, name = rollout.domain_rollout.domain, rollout.domain_rollout.name
     assignments = Assignments(state, domain)
+    rollout_holds = assignments.find_step_holds(name, is_rollback=False)
+    rollback_holds = assignments.find_step_holds(name, is_rollback=True)
     edits = assignments.get_held_edits()
     edited_names = {name for edit in edits for spec in edit.specs for name in spec.components}
-    rollback_target = (history.name, history.stable.id) if history and history.stable else None
-    rollback_holds = {hold for edit in edits if (edit.policy, edit.pin) == rollback_target for hold in edit.holds}
 
     def is_held(index: int) -> bool:
         subject, node_class = f"nodes/{selection.node_id(index)}", selection.classes[selection.class_indexes[index]]

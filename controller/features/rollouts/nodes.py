@@ -1,7 +1,8 @@
 """Determines the wave, state and next step of each node in one domain, for one rollout.
 
 A large domain is re-evaluated twice a second, so this module reads only the read model's columns. Nodes with the same
-policy status and steps form a class, which is evaluated once.
+policy status and steps form a class, which is evaluated once. The steps are only candidates, which the gate
+(`controller/fleet/gate/`) checks in their commit.
 """
 
 import zlib
@@ -160,6 +161,11 @@ class RolloutSelection(NamedTuple):
     def in_state(self, *states: str) -> Mask:
         """Returns a mask of the nodes that are in any of the given states."""
         return _state_mask(states)[self.states]
+
+    def get_class(self, index: int) -> NodeClass:
+        """Returns the class of a node."""
+        node_class: NodeClass = self.classes[self.class_indexes[index]]
+        return node_class
 
     def node_id(self, index: int) -> str:
         """Returns the ID of a node."""

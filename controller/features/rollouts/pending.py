@@ -7,15 +7,17 @@ import numpy as np
 from controller.features.rollouts.engine import find_policies_behind
 from controller.features.rollouts.nodes import RolloutNodes
 from controller.features.rollouts.rollout import read_rollout, read_rollout_record
-from controller.features.rollouts.status import parse_domain_rollout_name
-from controller.features.rollouts.waves import Rows, is_reachable
+from controller.features.rollouts.waits import explain_turn
+from controller.features.rollouts.waves import Rows
+from controller.fleet.gate.case import Wait
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
+from controller.fleet.twin.waits import Turns
 from controller.readmodel.columns import Column, NodeColumns
 from controller.readmodel.redundancy_groups import GroupIndex
 from controller.readmodel.snapshot import Snapshot
 from federation.errors import InvalidWrite
 from federation.state.state import FederationState
-from souverix.v1 import drift_pb2, rollout_pb2
+from souverix.v1 import rollout_pb2
 
 _ENDED = (rollout_pb2.ROLLOUT_STATE_COMPLETED, rollout_pb2.ROLLOUT_STATE_ABORTED, rollout_pb2.ROLLOUT_STATE_EXPIRED)
 
@@ -52,44 +54,25 @@ def pending_rollouts(state: FederationState, columns: NodeColumns, rows: Rows, n
     return counts
 
 
-def explain_wait(
-    state: FederationState, columns: NodeColumns, groups: GroupIndex, row: int, now_ms: int, delay: drift_pb2.DriftDelay
-) -> None:
-    """Adds the specific reason why a node is waiting for a rollout to a drift delay, if the reason is known.
-
-    Args:
-        state: The committed state.
-        columns: The node read model.
-        groups: The index of redundancy groups.
-        row: The node's row in `columns`.
-        delay: A delay with the generic reason ROLLOUT. It is modified in place.
-    """
-    snapshot, rows = Snapshot(columns, now_ms, {}), np.array([row])
+def find_turns(state: FederationState, columns: NodeColumns, groups: GroupIndex, row: int, now_ms: int) -> Turns:
+    """Returns the rollouts that have yet to start on the node in `row`, each with the reason why it is not its turn."""
+    snapshot, turns = Snapshot(columns, now_ms, {}), dict[str, Wait | None]()
     domain = columns.values["domain"].values[columns.column("domain")[row]]
-    if (rollout := read_rollout(state, parse_domain_rollout_name(delay.policy)._replace(domain=domain))) is None:
-        return
-    try:
-        selection = RolloutNodes(state, rollout).select(snapshot, rows, groups=groups)
-    except InvalidWrite:  # The filter was written by a newer version of Souverix.
-        return
-    (node_class,) = selection.classes or (None,)
-    if node_class is None or not node_class.is_behind:
-        return
-    if node_class.needs_update and not is_reachable(snapshot, rows)[0]:
-        delay.reason = drift_pb2.DELAY_REASON_CONNECTION
-        delay.message += ": the node is not connected, has not reported, or is not in service"
-    elif not node_class.may_step:
-        delay.reason = drift_pb2.DELAY_REASON_WAVE
-        delay.message += f": wave {selection.waves[0] + 1} has not started"
-    elif node_class.is_busy:
-        delay.message += ": another policy or job is updating the node"
-    elif selection.awaits_group()[0]:
-        delay.message += ": another member of the node's redundancy group is unavailable"
-    elif not selection.startable()[0]:
-        if rollout.strategy.condition:
-            delay.message += ": the node does not match the strategy's condition"
-    elif node_class.needs_update and not node_class.has_slot:
-        delay.reason = drift_pb2.DELAY_REASON_SLOT
-        delay.message += ": the node is waiting for a slot in the budget"
-        if selection.waves[0]:
-            delay.message += ", or for an earlier wave in its domain"
+    statuses = columns.values["policy_statuses"].values[columns.column("policy_statuses")[row]]
+    jobs = [
+        (owner, subject)
+        for owner in state.authority.get_path(domain) or ()
+        for subject in state.iter_subjects(owner, "jobs")
+    ]
+    for owner, subject in (*find_policies_behind(statuses), *jobs):
+        domain_rollout = DomainRollout(domain, owner, subject)
+        if domain_rollout.is_job and read_rollout_record(state, domain_rollout, owner).state in _ENDED:
+            continue
+        try:
+            rollout = read_rollout(state, domain_rollout)
+            selection = rollout and RolloutNodes(state, rollout).select(snapshot, np.array([row]), groups=groups)
+        except InvalidWrite:  # The filter was written by a newer version of Souverix.
+            continue
+        if rollout and selection and selection.flag_mask("is_behind").any():
+            turns[domain_rollout.name] = explain_turn(rollout, selection, 0)
+    return turns

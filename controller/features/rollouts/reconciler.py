@@ -23,6 +23,7 @@ from controller.fleet.assignment.tracking import advance_steps, needs_tracking
 from controller.fleet.audit.changes import changes_between
 from controller.fleet.audit.entries import add_changes
 from controller.fleet.connectivity.timing import MIN_GRACE_INTERVALS
+from controller.fleet.gate import rules
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.twin.measurements import NodeChange
 from controller.fleet.twin.node import find_node
@@ -54,14 +55,7 @@ _ALL_NODES: Final = "nodes"
 _LINKS: Final = "links"
 
 #: The aspects of a node that can advance its steps.
-_PROGRESS_ASPECTS: Final = (
-    aspects.ACTUAL_STATE,
-    aspects.LINK_STATE,
-    aspects.DELIVERY,
-    aspects.DESIRED_STATE,
-    aspects.RESTORE_HOLD,
-    aspects.BACKLOG_LIFT,
-)
+_PROGRESS_ASPECTS: Final = rules.NODE_ASPECTS | {aspects.DELIVERY}
 
 #: If one of these aspects changes while a node's write is queued, its steps are re-evaluated inside the commit.
 _STEP_INPUTS: Final = (
@@ -73,6 +67,7 @@ _STEP_INPUTS: Final = (
     aspects.PLACEMENT,
     aspects.EXISTENCE,
     aspects.RESTORE_HOLD,
+    aspects.LIFECYCLE,
 )
 
 

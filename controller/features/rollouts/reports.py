@@ -21,29 +21,22 @@ from controller.features.rollouts.counts import (
     sum_by_wave,
 )
 from controller.features.rollouts.domain_progress import STATES_BY_STATUS, classify_progress, group_progress
-from controller.features.rollouts.groups import find_rollout_group_wait
 from controller.features.rollouts.next_record import MAX_EXAMPLES
 from controller.features.rollouts.nodes import NodeClass, RolloutNodes, RolloutSelection, parse_policy_status
-from controller.features.rollouts.rollout import (
-    Rollout,
-    describe_local_stops,
-    get_step_restrictions,
-    read_rollout,
-    read_rollout_record,
-)
+from controller.features.rollouts.rollout import Rollout, read_rollout, read_rollout_record
 from controller.features.rollouts.sites import build_site_messages, count_updated_in_sites
 from controller.features.rollouts.verdict import advise
-from controller.features.rollouts.waves import Rows, is_reachable
+from controller.features.rollouts.waits import explain_turn, find_step_waits
+from controller.features.rollouts.waves import Rows
 from controller.fleet.assignment.assigned import Assignments
-from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.evidence import find_drain_reason, get_reported_reason
-from controller.fleet.assignment.record import Step, find_step, find_step_in_progress, read_assignment
+from controller.fleet.assignment.record import Step, find_step, read_assignment
 from controller.fleet.assignment.report import read_latest_report
-from controller.fleet.assignment.soaks import find_awaited_soak, find_step_soak
 from controller.fleet.assignment.states import StepObservation
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import get_command_subject, get_delivery
-from controller.fleet.desired.change_rules import check_levels
+from controller.fleet.gate.changes import describe_step
+from controller.fleet.gate.rules import Gate
 from controller.fleet.revisions.sites import list_connected_subtree
 from controller.fleet.rollouts.strategy import disruption_budget
 from controller.fleet.supply.installed import InstalledComponent
@@ -51,14 +44,13 @@ from controller.fleet.twin.connectivity import controller_mode
 from controller.fleet.twin.domain import is_known_domain
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.column_types import NEVER
-from controller.readmodel.redundancy_groups import GroupIndex
 from controller.replica.node_rules import get_current_freshness
 from controller.rpc.paging import parse_page
 from controller.rpc.services import ServicePart
 from federation.state.state import FederationState
 from souverix.formatting import format_count
 from souverix.internal.v1.assignment_pb2 import NodePolicyStatus
-from souverix.v1 import rollout_pb2
+from souverix.v1 import drift_pb2, rollout_pb2
 
 _UP_TO_DATE: Final = ("succeeded", "unchanged")
 
@@ -121,7 +113,8 @@ class RolloutReports(ServicePart):
                         state,
                         rollout,
                         selection,
-                        groups,
+                        Gate(state, groups.find_nodes, freshness.now_ms),
+                        Assignments(state, name),
                         name in unreachable,
                         name in unreachable and freshness.is_between_syncs(name),
                         freshness.is_air_gapped(name),
@@ -155,19 +148,16 @@ class RolloutReports(ServicePart):
         page_positions = order[start_index : start_index + page.size]
         if start_index + page.size < len(order):
             reply.next_page_token = page.token(sort_key(page_positions[-1]))
-        desired_states = DesiredStates(state)
         reply.nodes.extend(
-            domain_reports[domain_indexes[position]].describe_node(
-                indexes[position], NODE_STATES[states[position]], desired_states
-            )
+            domain_reports[domain_indexes[position]].describe_node(indexes[position], NODE_STATES[states[position]])
             for position in page_positions
         )
-        reply.progress.extend(_iter_progress(status, domain_reports, freshness, desired_states))
+        reply.progress.extend(_iter_progress(status, domain_reports, freshness))
         return reply
 
 
 def _iter_progress(
-    status: rollout_pb2.Rollout, domains: Sequence[_DomainReport], freshness: Freshness, desired_states: DesiredStates
+    status: rollout_pb2.Rollout, domains: Sequence[_DomainReport], freshness: Freshness
 ) -> Iterator[rollout_pb2.RolloutProgress]:
     """Yields the rows of `ExplainRolloutResponse.progress`. The first of `domains` is the requested one."""
     top = domains[0].rollout
@@ -194,7 +184,7 @@ def _iter_progress(
         row.status = classify_progress(row, open_count, is_unreachable=is_unreachable)
         rows.append(row)
     for row in group_progress(rows):
-        if row.domain and (example := reports[row.domain].find_example(row.status, desired_states)):
+        if row.domain and (example := reports[row.domain].find_example(row.status)):
             row.example.CopyFrom(example)
         yield row
 
@@ -220,7 +210,8 @@ class _DomainReport(NamedTuple):
     state: FederationState
     rollout: Rollout
     selection: RolloutSelection
-    groups: GroupIndex
+    gate: Gate
+    assignments: Assignments
     is_unreachable: bool
     #: Whether the domain is unreachable, but its opportunistic link is still on schedule.
     is_between_syncs: bool
@@ -248,13 +239,13 @@ class _DomainReport(NamedTuple):
             defer_active_nodes(waves)
         return sum_by_wave([[Counts()] * wave_count, waves])
 
-    def find_example(self, status: str, desired_states: DesiredStates) -> rollout_pb2.RolloutNode | None:
+    def find_example(self, status: str) -> rollout_pb2.RolloutNode | None:
         """Returns a node of the earliest wave among those that give the domain its progress status, if any do."""
         selection, states = self.selection, STATES_BY_STATUS.get(status)
         if not states or not len(indexes := np.flatnonzero(selection.in_state(*states))):
             return None
         index = int(indexes[selection.waves[indexes].argmin()])
-        return self.describe_node(index, NODE_STATES[selection.states[index]], desired_states)
+        return self.describe_node(index, NODE_STATES[selection.states[index]])
 
     def budget_usage(self, remaining_in_site: int) -> Iterator[rollout_pb2.RolloutDomain]:
         """Yields the domain's budget usage, if the domain takes part in the rollout.
@@ -326,7 +317,7 @@ class _DomainReport(NamedTuple):
         table = np.stack([states, selection.waves, selection.rows, np.full(count, domain_index), np.arange(count)])
         return table[:, is_shown]
 
-    def describe_node(self, index: int, state: str, desired_states: DesiredStates) -> rollout_pb2.RolloutNode:
+    def describe_node(self, index: int, state: str) -> rollout_pb2.RolloutNode:
         """Builds the API message for the node at `index` in the selection."""
         selection, domain_rollout = self.selection, self.rollout.domain_rollout
         node = rollout_pb2.RolloutNode(
@@ -351,12 +342,8 @@ class _DomainReport(NamedTuple):
                 node.reason = policy_status.restore_hold
             case "deferred" if not node_class.is_behind:
                 node.reason = "the node has not recovered from an earlier update"
-            case "deferred" if self.rollout.local_stops and not node_class.may_step:
-                node.reason = describe_local_stops(self.rollout)
-            case "deferred":
-                node.reason = policy_status.blocker or self._explain_deferral(index, node_class, desired_states)
-            case "ready":
-                node.reason = self._explain_wait(index, node_class)
+            case "deferred" | "ready":
+                node.reason = self._explain_wait(index) or policy_status.blocker
             case "blocked":
                 node.reason = policy_status.guarded
             case "unapplied":
@@ -387,60 +374,28 @@ class _DomainReport(NamedTuple):
             return f"withdrawing revision {step.revision}, which the node has yet to confirm"
         return f"the node is still assigned revision {node_class.pinned_revision}"
 
-    def _explain_wait(self, index: int, node_class: NodeClass) -> str:
-        rollout, domain_rollout = self.rollout, self.rollout.domain_rollout
-        if node_class.may_step and self.selection.awaits_earlier_wave()[index]:
-            return f"waiting for wave {self.selection.open_wave_count} in {domain_rollout.domain}"
-        if node_class.may_step:
-            return (
-                "waiting for a slot in the budget"
-                if read_rollout_record(self.state, domain_rollout, domain_rollout.domain).needed
-                else ""
-            )
-        if rollout.is_aborted or rollout.is_paused:
-            return f"the rollout is {'aborted' if rollout.is_aborted else 'paused'}"
-        if rollout.is_withheld:
-            return "the job has not passed all waves upstream"
-        return "waiting for its wave"
-
-    def _explain_deferral(self, index: int, node_class: NodeClass, desired_states: DesiredStates) -> str:
-        """Explains why the node at `index` cannot be updated now."""
-        rollout, snapshot, domain = self.rollout, self.selection.snapshot, self.rollout.domain_rollout.domain
-        node, row = self.selection.node_id(index), self.selection.rows[index : index + 1]
-        restrictions = get_step_restrictions(self.state, rollout, snapshot.now_ms, is_rollback=node_class.is_rollback)
-        reasons = list(check_levels(restrictions.levels, snapshot.now_ms).reasons)
-        if not restrictions.has_exception:
-            reasons += desired_states.check_change(domain, node, snapshot.now_ms).reasons
-        if snapshot.column("report_ms", row)[0] == NEVER:
-            reasons.append("the node has not reported its state yet")
-        elif self.is_air_gapped:
-            reasons.append(f"no result yet from air-gapped {domain}")
-        elif not is_reachable(snapshot, row)[0]:
-            reasons.append("the node is not connected, or not in service")
-        active_step = find_step_in_progress(read_assignment(self.state, domain, f"nodes/{node}"))
-        if active_step is not None and active_step.source != rollout.domain_rollout.name:
-            reasons.append(f"{active_step.source} is updating the node")
-        if node_class.meets_soak:
-            assigned_node = Assignments(self.state, domain).read_node(f"nodes/{node}")
-            if soak := find_step_soak(assigned_node, rollout.domain_rollout.name, snapshot.now_ms):
-                reasons.append(f"waiting for {soak.describe()}")
-        if node_class.needs_update and (
-            wait := find_rollout_group_wait(
-                self.state, self.groups, rollout.domain_rollout, node, node_class.touched, snapshot.now_ms
-            )
-        ):
-            reasons.append(wait.describe(self.state, domain))
-        if not reasons and rollout.strategy.condition:
-            return "the node does not match the strategy's condition"
-        return "; ".join(dict.fromkeys(reasons))
+    def _explain_wait(self, index: int) -> str:
+        """Explains why the node at `index` has not started its next step."""
+        rollout, domain = self.rollout, self.rollout.domain_rollout.domain
+        waits = find_step_waits(self.gate, self.assignments, rollout, self.selection, index)
+        if self.is_air_gapped and self.selection.snapshot.column("report_ms", self.selection.rows[[index]])[0] != NEVER:
+            # The site's last bundle says nothing about the node's current connection.
+            messages = [wait.message for wait in waits if wait.reason != drift_pb2.WAIT_REASON_OFFLINE]
+            if self.selection.in_state("deferred")[index]:
+                return "; ".join([*messages, f"no result yet from air-gapped {domain}"])
+        return "; ".join(wait.message for wait in waits or filter(None, [explain_turn(rollout, self.selection, index)]))
 
     def _get_step_reason(self, node: rollout_pb2.RolloutNode, step: Step) -> str:
         """Returns the reason for the state of a node's rollout step, with any details that the node reported."""
         state, subject, detail = self.state, f"nodes/{node.node}", ""
         if node.state == "draining":
-            assigned_node = Assignments(state, node.domain).read_node(subject)
-            soak = find_awaited_soak(assigned_node, step, self.selection.snapshot.now_ms)
-            detail = find_drain_reason(step, assigned_node.report) or (f"waiting for {soak.describe()}" if soak else "")
+            assigned_node = self.assignments.read_node(subject)
+            waits = (
+                ()
+                if step.withdrawal_reason
+                else self.gate.find_waits(assigned_node, describe_step(assigned_node, step))
+            )
+            detail = find_drain_reason(step, assigned_node.report) or "; ".join(wait.message for wait in waits)
         elif node.state in ("updating", "silent"):
             detail = get_reported_reason(step, read_latest_report(state, node.domain, subject))
         elif step.reason == StepObservation.NOT_DONE.value:

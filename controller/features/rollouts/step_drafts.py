@@ -1,15 +1,14 @@
-"""Drafts the steps that the engine has chosen. Each node is checked again, because its row may be stale."""
+"""Drafts the steps that the engine has chosen. The engine only proposes them, and the gate decides."""
 
 from collections.abc import Sequence
 from typing import Final
 
 from controller.features.rollouts.counts import NODE_STATES, count_nodes
-from controller.features.rollouts.groups import find_rollout_group_wait
 from controller.features.rollouts.nodes import StepStart
 from controller.features.rollouts.rollout import Rollout, read_rollout_record
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
-from controller.fleet.assignment.record import find_step, find_step_in_progress, write_assignment
-from controller.fleet.assignment.redundancy_groups import Touched, find_group, find_group_rule, is_observed
+from controller.fleet.assignment.record import find_step, write_assignment
+from controller.fleet.assignment.soaks import find_awaited_step
 from controller.fleet.assignment.states import BROKEN_PHASES, UNAVAILABLE
 from controller.fleet.assignment.stepping import StartResult, start_job_step, start_step
 from controller.fleet.commands.issuing import MAX_TTL_S, derive_command_id
@@ -17,13 +16,14 @@ from controller.fleet.commands.messages import get_command_subject
 from controller.fleet.commands.rejections import read_key_resets
 from controller.fleet.commands.script_results import choose_result_limit
 from controller.fleet.connectivity.schedule import max_connection_gap_ms
-from controller.fleet.lifecycle.transitions import accepts_desired_state
+from controller.fleet.gate.changes import propose_job_step, propose_step
+from controller.fleet.gate.rules import Gate
 from controller.fleet.rollouts.jobs import Job
 from controller.fleet.rollouts.strategy import get_step_limits
 from controller.fleet.state_view import StateView, timestamp
 from controller.fleet.twin.node import find_node
 from controller.readmodel.redundancy_groups import GroupIndex
-from federation.events.aspects import COMMAND, LIFECYCLE, LINK_STATE
+from federation.events.aspects import COMMAND, LINK_STATE
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import command_pb2
@@ -44,12 +44,12 @@ def start_policy_steps(
     """Adds up to `STEPS_PER_COMMIT` node updates to the proposed commit, and returns the rest for the next commit."""
     domain, principal = rollout.domain_rollout.domain, f"controller:{controller}"
     assignments = Assignments(proposal, domain)
-    has_groups = find_group_rule(proposal, domain) is not None
+    gate = Gate(proposal, groups.find_nodes, proposal.wall_ms)
     for start in starts[:STEPS_PER_COMMIT]:
-        if proposal.is_full or not _is_eligible(proposal, domain, start):
+        if proposal.is_full or not _is_in_domain(proposal, domain, start.node):
             continue
         node = assignments.read_node(f"nodes/{start.node}")
-        if has_groups and _awaits_group(proposal, groups, rollout, start, _find_touched(node, rollout, start)):
+        if gate.find_waits(node, propose_step(node, rollout.domain_rollout.name, start.node_class.revision)):
             continue
         last_step = find_step(node.record, rollout.domain_rollout.name)
         if start.node_class.is_broken and not (last_step and last_step.state in BROKEN_PHASES):
@@ -67,6 +67,7 @@ def start_policy_steps(
         )
         if result is not StartResult.NOTHING:
             write_assignment(proposal, domain, node.subject, node.record, principal, unconfirmed=unconfirmed)
+            gate.groups.refresh(start.node)
     return starts[STEPS_PER_COMMIT:]
 
 
@@ -86,13 +87,13 @@ def start_job_steps(
     domain, now_ms, principal = rollout.domain_rollout.domain, proposal.wall_ms, f"controller:{controller}"
     command_id = derive_command_id(principal, f"{domain} {job.name} {now_ms} {starts[0].node}")
     assignments, nodes = Assignments(proposal, domain), []
-    has_groups = find_group_rule(proposal, domain) is not None
+    gate = Gate(proposal, groups.find_nodes, proposal.wall_ms)
     for start in starts:
-        if proposal.is_full or not _is_eligible(proposal, domain, start):
-            continue
-        if has_groups and _awaits_group(proposal, groups, rollout, start, start.node_class.touched):
+        if proposal.is_full or not _is_in_domain(proposal, domain, start.node):
             continue
         node = assignments.read_node(f"nodes/{start.node}")
+        if gate.find_waits(node, propose_job_step(job)):
+            continue
         result = start_job_step(
             node,
             job.name,
@@ -106,6 +107,7 @@ def start_job_steps(
         )
         if result is not StartResult.NOTHING:
             write_assignment(proposal, domain, node.subject, node.record, principal)
+            gate.groups.refresh(start.node)
         if result in (StartResult.TOOK_SLOT, StartResult.KEPT_SLOT):
             nodes.append(start.node)
     if not nodes:
@@ -132,28 +134,6 @@ def start_job_steps(
     proposal.write(domain, get_command_subject(command_id), COMMAND, command, principal=principal)
 
 
-def _find_touched(node: AssignedNode, rollout: Rollout, start: StepStart) -> Touched:
-    """Returns the components that a policy step would touch. `NodeClass.touched` may be out of date."""
-    policy = rollout.domain_rollout.name
-    if find_step_in_progress(node.record):
-        return None
-    return [component.name for component in node.find_components_to_update(policy, start.node_class.revision)]
-
-
-def _awaits_group(proposal: Proposal, groups: GroupIndex, rollout: Rollout, start: StepStart, touched: Touched) -> bool:
-    """Returns whether a node must wait for its redundancy group, counting the changes in the proposed commit."""
-    domain_rollout, node = rollout.domain_rollout, start.node
-    if not start.node_class.needs_update:
-        return False
-    if find_group(proposal, find_group_rule(proposal, domain_rollout.domain), domain_rollout.domain, node) is None:
-        return False
-    # The rollback of a node that holds a slot is recorded even while the node is offline.
-    needs_connection = start.needs_slot or rollout.job is not None
-    if needs_connection and not is_observed(proposal, domain_rollout.domain, node):
-        return True
-    return find_rollout_group_wait(proposal, groups, domain_rollout, node, touched, proposal.wall_ms) is not None
-
-
 def _pin_hidden_revisions(node: AssignedNode, policy: str, now_ms: int) -> None:
     """Advances the node to the stable revisions of other policies, if doing so does not update any component.
 
@@ -164,7 +144,10 @@ def _pin_hidden_revisions(node: AssignedNode, policy: str, now_ms: int) -> None:
     for name, history in node.assignments.staged.items():
         target = history.target
         is_open = target is not None and target.has_passed_waves and not target.is_paused
-        if target and is_open and name not in skipped_policies and not node.holds_target(name):
+        if not (target and is_open) or name in skipped_policies or node.holds_target(name):
+            continue
+        # The gate has allowed the step that needs this pin, possibly under an exception that only `policy` has.
+        if not (find_awaited_step(node, name, target.id, now_ms) or node.explain_blocked_update(name, target.id)):
             start_step(node, name, target.id, wave=0, is_wave_by_id=True, has_free_slot=False, now_ms=now_ms)
 
 
@@ -174,14 +157,6 @@ def _is_wave_by_id(rollout: Rollout, start: StepStart) -> bool:
     return not (start.node_class.is_partial or (start.wave < len(waves) and waves[start.wave].node_filter))
 
 
-def _is_eligible(state_view: StateView, domain: str, start: StepStart) -> bool:
-    """Returns whether a node is still in the domain, and whether its lifecycle stage allows the step."""
-    subject, node_class = f"nodes/{start.node}", start.node_class
-    node = find_node(state_view, subject)
-    if node is None or node.placement.domain != domain:
-        return False
-    return (
-        node_class.is_rollback
-        or not node_class.needs_update
-        or accepts_desired_state(LIFECYCLE.read(state_view, domain, subject))
-    )
+def _is_in_domain(state_view: StateView, domain: str, node: str) -> bool:
+    located_node = find_node(state_view, f"nodes/{node}")
+    return located_node is not None and located_node.placement.domain == domain

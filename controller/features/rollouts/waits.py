@@ -1,4 +1,4 @@
-"""Describes the connected nodes that hold their wave, because their update cannot start yet."""
+"""Explains why the nodes of a rollout wait, and summarizes those that hold their wave."""
 
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
@@ -7,20 +7,60 @@ from typing import Final
 import numpy as np
 
 from controller.features.rollouts.counts import ACTIVE
-from controller.features.rollouts.groups import find_rollout_group_wait
 from controller.features.rollouts.nodes import RolloutSelection
 from controller.features.rollouts.rollout import Rollout
 from controller.fleet.assignment.assigned import Assignments
-from controller.fleet.assignment.desired_state import DesiredStates
-from controller.fleet.assignment.record import find_step_in_progress, read_assignment
-from controller.fleet.assignment.soaks import find_step_soak
-from controller.fleet.domain_rules import find_observe_only_domain
+from controller.fleet.gate.case import Wait
+from controller.fleet.gate.changes import propose_job_step, propose_step
+from controller.fleet.gate.rules import Gate
 from controller.fleet.state_view import StateView
 from controller.readmodel.redundancy_groups import GroupIndex
 from souverix.internal.v1.records_pb2 import WaveWait
+from souverix.v1 import drift_pb2
 
 #: The maximum length of each string in a `WaveWait`. An example can contain a freeze's reason.
 MAX_EXAMPLE_LENGTH: Final = 400
+
+#: The waits that end without a user, although their end is unknown. Those that a rollout's state shows are among them.
+_TRANSIENT_REASONS: Final = (
+    drift_pb2.WAIT_REASON_OTHER_UPDATE,
+    drift_pb2.WAIT_REASON_SOAK,
+    drift_pb2.WAIT_REASON_ASSIGNMENT,
+    drift_pb2.WAIT_REASON_BACKLOG_HOLD,
+    drift_pb2.WAIT_REASON_PAUSE,
+    drift_pb2.WAIT_REASON_ABORT,
+)
+
+
+def find_step_waits(
+    gate: Gate, assignments: Assignments, rollout: Rollout, selection: RolloutSelection, index: int
+) -> list[Wait]:
+    """Asks the gate about the next step of the node at `index`."""
+    node, node_class = assignments.read_node(f"nodes/{selection.node_id(index)}"), selection.get_class(index)
+    if rollout.job:
+        return gate.find_waits(node, propose_job_step(rollout.job))
+    revision = node_class.revision if node_class.may_step else rollout.target
+    return gate.find_waits(node, propose_step(node, rollout.domain_rollout.name, revision))
+
+
+def explain_turn(rollout: Rollout, selection: RolloutSelection, index: int) -> Wait | None:
+    """Returns why it is not the turn of the node at `index`, for which the gate has no wait, or None."""
+    node_class = selection.get_class(index)
+    if rollout.is_withheld:
+        return Wait(drift_pb2.WAIT_REASON_WAVE, "the job has not passed all waves upstream")
+    if not node_class.may_step:
+        return Wait(
+            drift_pb2.WAIT_REASON_WAVE, f"waiting for its wave: wave {selection.waves[index] + 1} has not started"
+        )
+    if selection.awaits_earlier_wave()[index]:
+        message = f"waiting for wave {selection.open_wave_count} in {rollout.domain_rollout.domain}"
+        return Wait(drift_pb2.WAIT_REASON_WAVE, message)
+    if selection.in_state("deferred")[index]:
+        message = "the node does not match the strategy's condition"
+        return Wait(drift_pb2.WAIT_REASON_CONDITION, message) if rollout.strategy.condition else None
+    if node_class.needs_update and not node_class.has_slot:
+        return Wait(drift_pb2.WAIT_REASON_SLOT, "waiting for a slot in the budget")
+    return None
 
 
 def describe_waits(
@@ -85,29 +125,22 @@ def _explain_node(
     state_view: StateView, rollout: Rollout, groups: GroupIndex, selection: RolloutSelection, index: int
 ) -> WaveWait:
     """Returns a wait with the fields that describe one waiting node of `selection`."""
-    domain, node, now_ms = rollout.domain_rollout.domain, selection.node_id(index), selection.snapshot.now_ms
-    touched = selection.classes[selection.class_indexes[index]].touched
-    step = find_step_in_progress(read_assignment(state_view, domain, f"nodes/{node}"))
-    if step is not None and step.source != rollout.domain_rollout.name:
-        return WaveWait(example=f"{node} until {step.source} has updated it")
-    assigned_node = Assignments(state_view, domain).read_node(f"nodes/{node}")
-    if soak := find_step_soak(assigned_node, rollout.domain_rollout.name, now_ms):
-        return WaveWait(example=f"{node}, because of {soak.describe()}")
-    reasons, until_ms = DesiredStates(state_view).check_change(domain, node, now_ms)
-    if not reasons and (
-        group_wait := find_rollout_group_wait(state_view, groups, rollout.domain_rollout, node, touched, now_ms)
-    ):
-        example = f"{node}, because {group_wait.describe(state_view, domain)}"
-        if any(why.is_change for why in group_wait.blockers.values()):
-            return WaveWait(example=example)
-        advice = "repair the group, or accept an outage with `souverixctl rollout override --group`"
-        return WaveWait(example=f"{example}; {advice}", needs_user=True)
-    if not reasons:
+    node, gate = selection.node_id(index), Gate(state_view, groups.find_nodes, selection.snapshot.now_ms)
+    waits = find_step_waits(gate, Assignments(state_view, rollout.domain_rollout.domain), rollout, selection, index)
+    if not waits:
         return WaveWait(example=node)  # The wait has just ended.
-    if until_ms is None:
-        wait = WaveWait(example=f"{node}, because {'; '.join(reasons)}", needs_user=True)
-        if observed := find_observe_only_domain(state_view, domain):
-            wait.remedy = f"to proceed, run `souverixctl set domain {observed} --no-observe-only`"
-        return wait
-    until = datetime.fromtimestamp(until_ms // 1000, UTC)
-    return WaveWait(example=f"{node} until {until:%Y-%m-%dT%H:%M:%SZ}, because {'; '.join(reasons)}")
+    end_ms = max((wait.end_ms or 0 for wait in waits if wait.reason != drift_pb2.WAIT_REASON_SOAK), default=0)
+    until = f" until {datetime.fromtimestamp(end_ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}" if end_ms else ""
+    lasting_wait = next(filter(_needs_user, waits), None)
+    return WaveWait(
+        example=f"{node}{'' if lasting_wait else until}, because {'; '.join(wait.message for wait in waits)}",
+        needs_user=lasting_wait is not None,
+        remedy=f"to proceed, run `{lasting_wait.remedy}`" if lasting_wait and lasting_wait.remedy else "",
+    )
+
+
+def _needs_user(wait: Wait) -> bool:
+    """Returns whether a wait lasts until someone acts."""
+    if wait.group is not None:
+        return not any(why.is_change for why in wait.group.blockers.values())
+    return wait.end_ms is None and wait.reason not in _TRANSIENT_REASONS

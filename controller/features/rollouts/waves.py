@@ -7,14 +7,21 @@ from itertools import repeat
 import numpy as np
 import numpy.typing as npt
 
-from controller.features.commands.targets import can_start_update
 from controller.fleet.assignment.redundancy_groups import REACHABLE_MODES
-from controller.fleet.desired.change_rules import ConstraintLevel, check_levels
+from controller.fleet.connectivity.spectrum import Mode
+from controller.fleet.desired.change_rules import (
+    ConstraintLevel,
+    check_levels,
+    find_allowed_period,
+    get_required_battery_pct,
+    without_windows,
+)
 from controller.fleet.lifecycle.stages import COMMAND_ONLY_STAGES
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.filter import build_rollout_filter
 from controller.readmodel.snapshot import Snapshot, is_one_of
 from federation.errors import InvalidField, InvalidWrite
+from souverix.v1 import node_pb2
 from souverix.v1.rollout_pb2 import RolloutStrategy
 
 Rows = npt.NDArray[np.int64]
@@ -101,4 +108,40 @@ def is_permitted(
     """
     if has_exception:
         return np.full(len(rows), not check_levels(levels, snapshot.now_ms).reasons)
-    return can_start_update(snapshot, rows, levels, obeys_windows=obeys_windows, checks_conditions=checks_conditions)
+    return _can_start_update(snapshot, rows, levels, obeys_windows=obeys_windows, checks_conditions=checks_conditions)
+
+
+def _can_start_update(
+    snapshot: Snapshot,
+    rows: npt.NDArray[np.int64],
+    inherited_levels: Sequence[ConstraintLevel],
+    *,
+    obeys_windows: bool = True,
+    checks_conditions: bool = True,
+) -> npt.NDArray[np.bool_]:
+    """Returns a mask of the nodes whose own and inherited constraints allow an update to start now.
+
+    Args:
+        snapshot: The read model snapshot, which also provides the current time.
+        rows: The snapshot rows of the nodes to check.
+        inherited_levels: The constraints that the nodes inherit from their domain and its ancestors.
+        obeys_windows: Whether maintenance windows apply.
+        checks_conditions: Whether the required battery charge and connectivity apply.
+    """
+    codes, code_index = np.unique(snapshot.column("constraints", rows), return_inverse=True)
+    remaining_s, min_battery_pct = np.zeros(len(codes)), np.zeros(len(codes))
+    needs_live = np.zeros(len(codes), np.bool_)
+    for index, code in enumerate(codes.tolist()):
+        node_constraints = snapshot.columns.values["constraints"].values[code]
+        levels = [*inherited_levels, ConstraintLevel("", node_pb2.Constraints.FromString(node_constraints))]
+        levels = levels if obeys_windows else without_windows(levels)
+        period = find_allowed_period(levels, snapshot.now_ms)
+        if period is not None and period.start_ms <= snapshot.now_ms:
+            remaining_s[index] = (period.end_ms - snapshot.now_ms) / 1000
+        min_battery_pct[index] = get_required_battery_pct(levels)
+        needs_live[index] = any(level.constraints.requires_online for level in levels)
+    is_allowed: npt.NDArray[np.bool_] = snapshot.column("usual_update_s", rows) <= remaining_s[code_index]
+    if checks_conditions:
+        is_allowed &= snapshot.column("battery_pct", rows) >= min_battery_pct[code_index]
+        is_allowed &= (snapshot.column("mode", rows) == Mode.LIVE) | ~needs_live[code_index]
+    return is_allowed

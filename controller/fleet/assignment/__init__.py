@@ -11,7 +11,8 @@ node: it *pins* one revision of each policy, and the node receives the merge of 
 - `rules` chooses a node's next revision, and `stepping` pins it.
 - `partial_changes` finds the nodes that get only part of a rollout's change.
 - `tracking` advances a step through its `states`, based on the `evidence` in the node's `report`.
-- `draining` withdraws a step that has been postponed.
+- `draining` undoes a step that has been withdrawn.
+- `differences` compares the assigned spec with what the node runs.
 - `membership` assigns revisions to new, retagged and moved nodes.
-- `redundancy_groups` decides whether a node's partners allow a change, and `permits` admits changes that have no step.
+- `redundancy_groups` decides whether a node's partners allow a change, and `permits` admits it.
 """

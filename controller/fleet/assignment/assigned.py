@@ -34,9 +34,16 @@ These rules are specific to Souverix.
 """
 
 from collections.abc import Iterable, Mapping
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 
-from controller.fleet.assignment.backlog_holds import HeldEdit, find_node_holds, holds_node, iter_held_edits
+from controller.fleet.assignment.backlog_holds import (
+    HeldEdit,
+    find_node_holds,
+    find_rollback_holds,
+    find_rollout_holds,
+    holds_node,
+    iter_held_edits,
+)
 from controller.fleet.assignment.evidence import is_down
 from controller.fleet.assignment.guard import OVERRIDE, RenderedSpec, render, why_version_unverified
 from controller.fleet.assignment.partial_changes import Change, find_hiding_source, find_untested_change
@@ -53,10 +60,12 @@ from controller.fleet.assignment.record import (
     read_assignment,
     read_recorded_tags,
 )
+from controller.fleet.assignment.redundancy_groups import GroupRule, find_group_rule
 from controller.fleet.assignment.report import LatestReport, compute_spec_digest, read_latest_report, was_interrupted
 from controller.fleet.assignment.restore_holds import UnexplainedComponent, find_unexplained_components
 from controller.fleet.assignment.rules import choose_rollback, id_or_empty
 from controller.fleet.assignment.states import BROKEN_PHASES, UNAVAILABLE, UNSUCCESSFUL_PHASES, StepPhase
+from controller.fleet.desired.change_rules import ConstraintLevel, get_inherited_constraints
 from controller.fleet.desired.effective import (
     EffectiveState,
     NodeDeclaration,
@@ -69,13 +78,17 @@ from controller.fleet.desired.effective import (
 from controller.fleet.desired.software import describe_exposed_purge
 from controller.fleet.desired.sources import find_winning_contributions
 from controller.fleet.documents import get_value
-from controller.fleet.domain_rules import path_to
+from controller.fleet.domain_rules import effective_drift_correction, path_to
 from controller.fleet.drift_waivers import CONFIGURATION_FIELD, UPDATER_FIELD, VERSION_FIELD
 from controller.fleet.invalid_merges import find_invalid_components
 from controller.fleet.revisions.branches import find_missing_parent
 from controller.fleet.revisions.decisions import RolloutId, parse_generation
 from controller.fleet.revisions.history import histories_on_path, read_revision
 from controller.fleet.revisions.revision import Revision
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
+from controller.fleet.rollouts.exceptions import get_exception_end_times
+from controller.fleet.rollouts.gates import explain_release_wait
+from controller.fleet.rollouts.jobs import read_job
 from controller.fleet.skew.removed_features import explain_named_policy
 from controller.fleet.state_view import StateView, committed_state
 from controller.fleet.supply.applications import find_application_blocker
@@ -84,9 +97,10 @@ from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from federation.events.aspects import DESIRED_STATE, POLICY
 from federation.events.identifiers import Key
 from federation.events.incarnations import get_start_time_ms
-from federation.state.backlog_holds import BacklogHolds
+from federation.state.backlog_holds import BacklogHold, BacklogHolds
 from federation.state.state import FederationState
 from souverix.internal.v1.assignment_pb2 import NodePolicyStatus, NodePolicyStatuses, StepComponent, TagSet
+from souverix.v1.domain_pb2 import DRIFT_CORRECTION_CORRECT
 from souverix.v1.node_pb2 import ComponentSpec
 
 _AWAITS_PINS = "the node's tags have changed, and the controller that manages its rollouts has not reassigned it yet"
@@ -110,6 +124,36 @@ class Assignments:
         self._merge_cache: dict[tuple[tuple[str, str, str], ...], EffectiveState] = {}
         self._changes: dict[str, Change] = {}
         self._held_edits: tuple[BacklogHolds, list[HeldEdit]] = (), []
+        #: Returns why the releases of a revision keep it from starting in the domain, or an empty string.
+        self.explain_release_wait = cache(partial(explain_release_wait, state_view, domain=domain))
+
+    @cached_property
+    def constraint_levels(self) -> list[ConstraintLevel]:
+        """The freezes and constraints that the domain's nodes inherit. The list must not be modified."""
+        return get_inherited_constraints(self.state_view, self.domain)
+
+    @cached_property
+    def corrects_drift(self) -> bool:
+        """Whether the domain's nodes repair their drift without a command."""
+        return effective_drift_correction(self.state_view, self.domain) == DRIFT_CORRECTION_CORRECT
+
+    @cached_property
+    def group_rule(self) -> GroupRule | None:
+        """The rule that groups the domain's nodes, or None."""
+        return find_group_rule(self.state_view, self.domain)
+
+    @cached_property
+    def exception_end_times_ms(self) -> dict[str, int]:
+        """See `get_exception_end_times`."""
+        return get_exception_end_times(self.state_view, self.domain)
+
+    def list_excepted_policies(self, now_ms: int) -> list[str]:
+        """Returns the unstaged policies that have an exception which has not expired."""
+        return [
+            name
+            for name, end_ms in sorted(self.exception_end_times_ms.items())
+            if now_ms < end_ms and name in self.histories and name not in self.staged
+        ]
 
     @cached_property
     def invalid_components(self) -> dict[str, dict[str, str]]:
@@ -142,6 +186,16 @@ class Assignments:
             histories = self.histories.values() if holds else ()
             self._held_edits = holds, [edit for item in histories for edit in iter_held_edits(self.state_view, item)]
         return self._held_edits[1]
+
+    def find_step_holds(self, source: str, *, is_rollback: bool) -> set[BacklogHold]:
+        """Returns the backlog holds that keep a policy or job from starting steps, or from starting rollbacks."""
+        history = self.histories.get(source)
+        if history and is_rollback:
+            return find_rollback_holds(history, self.get_held_edits())
+        job = None if history else read_job(self.state_view, source, self.domain)
+        revisions = [revision.rollout for revision in history.revisions] if history else [job.rollout] if job else []
+        _, owner, subject = source.split("/", 2)
+        return find_rollout_holds(self.state_view, DomainRollout(self.domain, owner, subject), revisions)
 
     def is_awaiting_replication(self, policy: str, revision_id: str, time_ms: int | None) -> bool:
         """Returns whether this controller is still waiting for a policy revision to be replicated.
@@ -357,6 +411,18 @@ class AssignedNode:
         digest = component.withheld_spec_digest
         spec = self.effective.desired.components.get(component.name) if digest else None
         return spec is not None and compute_spec_digest(spec) == digest
+
+    def list_policy_components(self, policy: str) -> set[str]:
+        """Returns the components that a policy can change on the node.
+
+        Earlier revisions count, because withdrawing a value also changes the node.
+        """
+        return {
+            component
+            for revision in self.assignments.histories[policy].revisions
+            if revision.is_approved and self.is_selected_by(policy, revision.id)
+            for component in revision.spec.components
+        }
 
     def outdated_policies(self) -> list[str]:
         """Returns the policies whose current revision is not yet assigned to the node."""
@@ -627,10 +693,18 @@ class AssignedNode:
 
     def explain_blocked_update(self, policy: str, revision: str) -> str:
         """Returns the reason why the node cannot be updated to `revision`, or an empty string if it can."""
-        # A node with a missing revision receives nothing, so only a step that replaces one is useful.
-        blocker = self._describe_wait() if self._is_pin_missing(policy) else self.blocker
-        if reason := blocker or self._explain_held_update(policy, revision):
-            return reason
+        return (
+            self.explain_unknown_spec(policy)
+            or self.explain_held_update(policy, revision)
+            or self.explain_unsafe_update(policy, revision)
+        )
+
+    def explain_unknown_spec(self, policy: str) -> str:
+        """Like `blocker`, for a step of `policy`, which can replace a missing revision of that policy."""
+        return self._describe_wait() if self._is_pin_missing(policy) else self.blocker
+
+    def explain_unsafe_update(self, policy: str, revision: str) -> str:
+        """Returns why it is unsafe to pin `revision`, or an empty string."""
         old_state, new_state = self.effective, self._merge({policy: revision})
         for field, contributions in new_state.contributions.items():
             # Pinning a blocked version would release it on all nodes at once when its artifact is verified.
@@ -649,7 +723,7 @@ class AssignedNode:
                 return reason
         return describe_exposed_purge(old_state, new_state, {policy}).replace(self.subject, OVERRIDE)
 
-    def _explain_held_update(self, policy: str, revision: str) -> str:
+    def explain_held_update(self, policy: str, revision: str) -> str:
         """Returns why a restore hold keeps the node from `revision`, or an empty string.
 
         A pin would release the revision without a step when the hold ends. It is allowed only if it leads to what the
@@ -816,14 +890,14 @@ class AssignedNode:
         status.partial_reason = self.explain_partial_change(policy)
         if not status.holds_target:
             status.components.extend(component.name for component in self.find_components_to_update(policy, target))
-            status.changes = bool(status.components or self._explain_held_update(policy, target))
+            status.changes = bool(status.components or self.explain_held_update(policy, target))
             status.blocker = self.explain_blocked_update(policy, target)
         if pinned_revision is not None and pinned_revision.is_aborted:
             previous_id = (find_step(self.record, policy) or Step()).previous_revision
             rollback_id = choose_rollback(history, pinned_revision, previous_id)
             rollback = self.find_components_to_update(policy, rollback_id)
             status.rollback_components.extend(component.name for component in rollback)
-            status.is_rollback_held = bool(self._explain_held_update(policy, rollback_id))
+            status.is_rollback_held = bool(self.explain_held_update(policy, rollback_id))
         if history.target is not None and self.is_selected_by(policy, target):
             target_result, declared_components = assigned_merge, history.target.spec.components
             if pinned_id != target:

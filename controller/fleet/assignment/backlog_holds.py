@@ -121,6 +121,12 @@ def find_rollout_holds(
     return find_holds(state_view, _iter_rollout_keys(state_view, domain_rollout, revisions))
 
 
+def find_rollback_holds(history: PolicyHistory, edits: Iterable[HeldEdit]) -> set[BacklogHold]:
+    """Returns the holds of the revision to which a policy rolls back. `edits` are the domain's held edits."""
+    target = (history.name, history.stable.id) if history.stable else None
+    return {hold for edit in edits if (edit.policy, edit.pin) == target for hold in edit.holds}
+
+
 def _iter_rollout_keys(
     state_view: StateView, domain_rollout: DomainRollout, revisions: Iterable[RolloutId]
 ) -> Iterator[Key]:

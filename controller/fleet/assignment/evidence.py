@@ -203,6 +203,21 @@ def list_attempt_states(step: Step, report: LatestReport) -> list[node_pb2.Updat
     ]
 
 
+def has_started(step: Step, report: LatestReport) -> bool:
+    """Returns whether a report shows that a policy step is past the point where it can be withdrawn."""
+    if step.command_id:
+        return False  # Only the command's result tells.
+    if not (states := list_attempt_states(step, report)):
+        return report.matches_all(step.components)
+    return any(state != node_pb2.UPDATE_STATE_STAGING for state in states)
+
+
+def is_applying(report: LatestReport, name: str) -> bool:
+    """Returns whether a component's update is in progress, and past the point where it can be withdrawn."""
+    states = {update.state for update in report.get_component_state(name).updates[:1]}
+    return not states.isdisjoint(_IN_PROGRESS_STATES - {node_pb2.UPDATE_STATE_STAGING})
+
+
 def is_changing(report: LatestReport) -> bool:
     """Returns whether the node is updating any component."""
     return any(

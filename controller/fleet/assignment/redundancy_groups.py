@@ -7,9 +7,10 @@ example, the exporters of both members of a pair have failed. An update of `sip`
 waits if the partner is offline or its `sip` has failed. An update of the exporter touches nothing that works, so it is
 a *repair*, which waits only for the repair of a partner.
 
-Starting a change writes a record that makes the member unavailable: a rollout step, or else a permit (`permits.py`).
-The check reads the commit that contains this write, so two changes cannot both take the last free place, and a new
-leader knows about every change that its predecessor allowed.
+Every change needs a permit (`permits.py`), which makes the member unavailable. The check reads the commit that grants
+the permit, so two changes cannot both take the last free place, and a new leader knows about every change that its
+predecessor allowed. A step without a permit is only a *proposal* of the master-of-record. It keeps further changes from
+being proposed, but stops none that is already recorded.
 
 A group consists of the nodes that one controller serves, so the check needs no other controller.
 """
@@ -17,10 +18,12 @@ A group consists of the nodes that one controller serves, so the check needs no 
 from collections.abc import Callable, Collection, Container, Iterable
 from typing import Final, NamedTuple
 
-from controller.fleet.assignment.evidence import is_changing
-from controller.fleet.assignment.record import read_assignment
+from controller.fleet.assignment.evidence import has_started, is_changing
+from controller.fleet.assignment.record import Step, read_assignment
 from controller.fleet.assignment.report import LatestReport, read_latest_report
-from controller.fleet.assignment.states import BROKEN_PHASES, IN_PROGRESS
+from controller.fleet.assignment.states import AWAITING_RESULT, BROKEN_PHASES, IN_PROGRESS
+from controller.fleet.commands.delivery import DeliveryTarget
+from controller.fleet.commands.messages import get_delivery_key, get_delivery_state
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.domain_rules import path_to
@@ -207,12 +210,6 @@ class GroupStatus(NamedTuple):
         is_full = len(blockers) >= self.group.rule.max_unavailable
         return GroupWait(self.group, blockers, self.domains) if is_full else None
 
-    def note_change(self, node: str) -> None:
-        """Records that a change of `node` has been admitted."""
-        member = self.members.get(node, Member(None, ()))
-        why = member.why or Unavailability("is being changed", is_present=True)
-        self.members[node] = member._replace(why=why._replace(is_change=True))
-
 
 def find_group_rule(state_view: StateView, domain: str) -> GroupRule | None:
     """Returns the rule that groups a domain's nodes, which is the nearest declaration on its path, or None."""
@@ -237,8 +234,35 @@ def find_group(state_view: StateView, rule: GroupRule | None, domain: str, node:
     return Group(rule, name, delivering_controller(get_authority_table(state_view), domain))
 
 
-def read_group_status(state_view: StateView, group: Group, find_nodes: FindLabelledNodes) -> GroupStatus:
-    """Reads the availability of every member of a group. Retired nodes are not members."""
+class GroupStatuses:
+    """Reads the status of each group once. Report the steps and permits that are drafted afterwards."""
+
+    def __init__(self, state_view: StateView, find_nodes: FindLabelledNodes) -> None:
+        self._state_view, self._find_nodes = state_view, find_nodes
+        self._statuses: dict[tuple[Group, bool], GroupStatus] = {}
+
+    def read(self, group: Group, *, counts_proposals: bool) -> GroupStatus:
+        """See `read_group_status`."""
+        if (key := (group, counts_proposals)) not in self._statuses:
+            self._statuses[key] = read_group_status(
+                self._state_view, group, self._find_nodes, counts_proposals=counts_proposals
+            )
+        return self._statuses[key]
+
+    def refresh(self, node: str) -> None:
+        """Reads the node with the ID `node` again, after a step or permit has been drafted for it."""
+        for (_, counts_proposals), status in self._statuses.items():
+            if domain := status.domains.get(node):
+                status.members[node] = _read_member(self._state_view, domain, node, counts_proposals=counts_proposals)
+
+
+def read_group_status(
+    state_view: StateView, group: Group, find_nodes: FindLabelledNodes, *, counts_proposals: bool = True
+) -> GroupStatus:
+    """Reads the availability of every member of a group. Retired nodes are not members.
+
+    `counts_proposals` is whether a step that has neither a permit nor started makes its node unavailable.
+    """
     status = GroupStatus(group, {}, {})
     for node in find_nodes(group.rule.label, group.name):
         placement = find_node_placement(state_view, subject := f"nodes/{node}")
@@ -246,11 +270,9 @@ def read_group_status(state_view: StateView, group: Group, find_nodes: FindLabel
             continue
         if find_group(state_view, find_group_rule(state_view, domain), domain, node) != group:
             continue
-        stage = get_lifecycle_stage(LIFECYCLE.read(state_view, domain, subject))
-        if stage is LifecycleStage.RETIRED:
-            continue
-        status.domains[node] = domain
-        status.members[node] = _read_member(state_view, domain, node, stage)
+        if get_lifecycle_stage(LIFECYCLE.read(state_view, domain, subject)) is not LifecycleStage.RETIRED:
+            status.domains[node] = domain
+            status.members[node] = _read_member(state_view, domain, node, counts_proposals=counts_proposals)
     return status
 
 
@@ -352,12 +374,24 @@ def _is_draining(report: LatestReport) -> bool:
     return any(component.HasField("drain") for component in report.actual.components)
 
 
-def _read_member(state_view: StateView, domain: str, node: str, stage: LifecycleStage) -> Member:
+def _has_reached_node(state_view: StateView, domain: str, node: str, step: Step, report: LatestReport) -> bool:
+    if step.state not in AWAITING_RESULT or has_started(step, report):
+        return True
+    key = get_delivery_key(DeliveryTarget(domain, step.command_id, node))
+    return bool(step.command_id) and get_delivery_state(state_view, key) != command_pb2.DELIVERY_STATE_PENDING
+
+
+def _read_member(state_view: StateView, domain: str, node: str, *, counts_proposals: bool) -> Member:
     """Applies `find_unavailability` to a node's records, and adds the details of a change in progress."""
     subject = f"nodes/{node}"
     report = read_latest_report(state_view, domain, subject)
     actual, steps = report.actual, read_assignment(state_view, domain, subject).steps
-    start_times = [step.start_time for step in steps if step.state in IN_PROGRESS]
+    stage = get_lifecycle_stage(LIFECYCLE.read(state_view, domain, subject))
+    start_times = [
+        step.start_time
+        for step in steps
+        if step.state in IN_PROGRESS and (counts_proposals or _has_reached_node(state_view, domain, node, step, report))
+    ]
     if (permit := read_permit(state_view, domain, node)).HasField("grant_time"):
         start_times.append(permit.grant_time)
     healths, is_updating, is_draining = read_component_activity(actual)

@@ -12,15 +12,14 @@ The updater service enforces the invariant too, because a controller can be unaw
 start just before the node reports the previous step's soak. Such a step is postponed, and does not time out.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from datetime import UTC, datetime
 from itertools import dropwhile, islice
 from typing import Final, NamedTuple
 
 from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.assignment.record import Assignment, Step, find_step, open_steps
-from controller.fleet.assignment.report import compute_spec_digest, find_soaking_update, matches
-from controller.fleet.assignment.rules import id_or_empty
+from controller.fleet.assignment.report import LatestReport, compute_spec_digest, find_soaking_update, matches
 from controller.fleet.assignment.states import IN_PROGRESS, StepPhase
 from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.history import PolicyHistory, read_revision
@@ -86,12 +85,21 @@ def find_soaks(node: AssignedNode) -> dict[str, Soak]:
     return soaks
 
 
-def find_step_soak(node: AssignedNode, policy: str, now_ms: int) -> Soak | None:
-    """Returns the soak that keeps a policy from starting the node's step to the target revision, or None."""
+def include_soaking_siblings(report: LatestReport, names: Collection[str]) -> set[str]:
+    """Adds the components that soak together with the named ones, because an interruption rolls back all of them."""
+    attempts = {
+        state.name: update.attempt for state in report.actual.components if (update := find_soaking_update(state))
+    }
+    interrupted_attempts = {attempts[name] for name in names if name in attempts}
+    return set(names).union(name for name, attempt in attempts.items() if attempt in interrupted_attempts)
+
+
+def find_step_soak(node: AssignedNode, policy: str, revision: str, now_ms: int) -> Soak | None:
+    """Returns the soak that keeps a policy from starting the node's step to `revision`, or None."""
     step, history = find_step(node.record, policy), node.assignments.staged.get(policy)
     if step is None or history is None or not is_soaking(step):
         return None
-    if may_interrupt(node.state_view, history, node.pinned_revision(policy), id_or_empty(history.target), now_ms):
+    if may_interrupt(node.state_view, history, node.pinned_revision(policy), revision, now_ms):
         return None
     return next((soak for soak in find_soaks(node).values() if soak.attempt == step.id), None)
 
@@ -185,6 +193,17 @@ def may_overtake(state_view: StateView, history: PolicyHistory, pinned_id: str, 
         return may_interrupt(state_view, history, pinned_id, next_id, now_ms)
     # A policy's earlier undos and removals mean nothing to a node that is new to the policy.
     return get_restrictions(state_view, history.domain, history.name, now_ms).has_exception
+
+
+def find_awaited_step(node: AssignedNode, source: str, revision: str, now_ms: int) -> Step | None:
+    """Returns the step of another policy or job that a step of `source` must wait for, or None."""
+    if not (other_steps := list_other_steps(node.record, source)):
+        return None
+    if (history := node.assignments.histories.get(source)) is None:
+        is_urgent = get_restrictions(node.state_view, node.domain, source, now_ms).has_exception
+    else:
+        is_urgent = may_overtake(node.state_view, history, node.pinned_revision(source), revision, now_ms)
+    return None if is_urgent and can_be_overtaken(other_steps) else other_steps[-1]
 
 
 def is_taken_over(record: Assignment, step: Step) -> bool:

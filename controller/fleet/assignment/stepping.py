@@ -1,6 +1,6 @@
 """Starts a step on one node.
 
-These functions modify `AssignedNode.record`. The caller checks waves, freezes and connectivity, and writes the record.
+These functions modify `AssignedNode.record`. The caller checks the wave, asks the gate, and writes the record.
 """
 
 import enum
@@ -18,17 +18,9 @@ from controller.fleet.assignment.record import (
     is_withdrawable,
     read_assignment,
 )
-from controller.fleet.assignment.rules import choose_rollback
-from controller.fleet.assignment.soaks import (
-    can_be_overtaken,
-    find_soaks,
-    is_soaking,
-    list_other_steps,
-    may_interrupt,
-    may_overtake,
-)
+from controller.fleet.assignment.soaks import find_soaks, is_soaking, list_other_steps, may_interrupt
 from controller.fleet.assignment.states import AWAITING_RESULT, IN_PROGRESS, UNAVAILABLE
-from controller.fleet.rollouts.exceptions import get_restrictions
+from controller.fleet.gate.changes import is_rollback
 from controller.fleet.state_view import committed_state, set_time
 from federation.events.aspects import PLACEMENT
 from souverix.internal.v1.assignment_pb2 import STEP_STATE_SUCCEEDED, STEP_STATE_UPDATING, StepComponent
@@ -52,8 +44,8 @@ def start_step(
 ) -> StartResult:
     """Pins a revision of a staged policy, and starts an update step if the node must be updated.
 
-    Does nothing if the node is busy with another policy or job, the update is blocked or must wait for a soak, or the
-    disruption budget has no free slot for the node. A change that cannot wait overtakes the soak of another policy.
+    Does nothing if the disruption budget has no free slot for the node. A change that cannot wait overtakes the soak of
+    another policy.
 
     Args:
         node: The node, whose record is modified in place.
@@ -63,11 +55,7 @@ def start_step(
         is_wave_by_id: Whether the wave has no filter, so that membership can be recomputed from the node ID.
         has_free_slot: Whether a disruption budget slot is available for the node.
     """
-    if (
-        _is_busy(node, policy, revision, now_ms)
-        or (node.is_at_revision(policy, revision) and not node.awaits_retry(policy))
-        or node.explain_blocked_update(policy, revision)
-    ):
+    if node.is_at_revision(policy, revision) and not node.awaits_retry(policy):
         return StartResult.NOTHING
     last_step = find_step(node.record, policy) or Step()
     in_flight = [component.name for component in last_step.components if last_step.state in IN_PROGRESS]
@@ -90,12 +78,7 @@ def start_step(
         components = node.find_components_to_update(policy, revision, (*in_flight, *taken_names))
         interrupts_soak = True
     pinned_id = node.pinned_revision(policy)
-    pinned_revision = node.assignments.revision(policy, pinned_id)
-    is_rollback = (
-        pinned_revision is not None
-        and pinned_revision.is_aborted
-        and revision == choose_rollback(history, pinned_revision, last_step.previous_revision)
-    )
+    rolls_back = is_rollback(node, policy, pinned_id, revision, last_step.previous_revision)
     is_unfinished = last_step.revision == pinned_id and not last_step.has_succeeded
     _record_health(node, policy, components, last_step)
     step = Step(
@@ -105,8 +88,8 @@ def start_step(
         wave=wave,
         is_wave_by_id=is_wave_by_id,
         known_report_time=node.report.actual.report_time,
-        components=_sort_components(components, history.strategy.component_order, reverse=is_rollback),
-        is_urgent=is_rollback and has_slot,
+        components=_sort_components(components, history.strategy.component_order, reverse=rolls_back),
+        is_urgent=rolls_back and has_slot,
         interrupts_soak=interrupts_soak,
         is_partial=node.is_partial_update(policy, revision, components),
         local_retries=history.local_retries,
@@ -145,11 +128,7 @@ def start_job_step(
         return step.expire_time.ToMilliseconds() == expire_ms and not is_retried
 
     last_step = find_step(node.record, job)
-    if node.blocker or (last_step is not None and (last_step.state in IN_PROGRESS or is_done(last_step))):
-        return StartResult.NOTHING
-    if (other_steps := list_other_steps(node.record, job)) and not (
-        can_be_overtaken(other_steps) and get_restrictions(node.state_view, node.domain, job, now_ms).has_exception
-    ):
+    if last_step is not None and (last_step.state in IN_PROGRESS or is_done(last_step)):
         return StartResult.NOTHING
     if last_step is None and (former_step := _find_step_in_former_domain(node, job)) and is_done(former_step):
         node.record.steps.append(former_step)
@@ -176,14 +155,6 @@ def _interrupts_soak(node: AssignedNode, policy: str, revision: str, last_step: 
         and any(component.name in soaks for component in node.find_components_to_update(policy, revision))
     )
     return may_be_soaking and may_interrupt(node.state_view, history, pinned_id, revision, now_ms)
-
-
-def _is_busy(node: AssignedNode, policy: str, revision: str, now_ms: int) -> bool:
-    """Returns whether a step to `revision` must wait for the step of another policy or job."""
-    if not (other_steps := list_other_steps(node.record, policy)):
-        return False
-    history, pinned_id = node.assignments.histories[policy], node.pinned_revision(policy)
-    return not (can_be_overtaken(other_steps) and may_overtake(node.state_view, history, pinned_id, revision, now_ms))
 
 
 def _take_over_soaks(

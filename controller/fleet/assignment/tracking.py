@@ -1,22 +1,16 @@
 """Advances a node's steps based on its latest report."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Final, NamedTuple, cast
 
 from controller.fleet.assignment import evidence
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
-from controller.fleet.assignment.draining import (
-    check_constraints,
-    check_group,
-    check_may_start,
-    is_superseded,
-    undo_step,
-)
+from controller.fleet.assignment.differences import comparable_specs
+from controller.fleet.assignment.draining import undo_step
 from controller.fleet.assignment.membership import reassign_if_retagged
 from controller.fleet.assignment.record import Assignment, Step, find_step, find_step_in_progress, is_withdrawable
-from controller.fleet.assignment.redundancy_groups import FindLabelledNodes
-from controller.fleet.assignment.rules import id_or_empty
-from controller.fleet.assignment.soaks import find_awaited_soak, find_soaks, is_taken_over, withhold_waiting_edits
+from controller.fleet.assignment.redundancy_groups import FindLabelledNodes, find_group
+from controller.fleet.assignment.soaks import find_soaks, is_taken_over, withhold_waiting_edits
 from controller.fleet.assignment.states import (
     AWAITING_RESULT,
     TRANSITIONS,
@@ -28,6 +22,9 @@ from controller.fleet.assignment.states import (
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import get_delivery, iter_command_records
 from controller.fleet.connectivity.schedule import max_connection_gap_ms
+from controller.fleet.gate.case import Wait
+from controller.fleet.gate.changes import describe_step
+from controller.fleet.gate.rules import RULES, Gate, StepEffect
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.jobs import read_job
 from controller.fleet.rollouts.strategy import StepLimits, get_step_limits
@@ -36,14 +33,18 @@ from controller.fleet.supply.config_files import OTHER_LABELS, file_drifts
 from federation.events.aspects import LINK_STATE
 from federation.events.clock import MAX_AHEAD_MS
 from souverix.command_reasons import NOT_STARTED, WITHDRAWN
-from souverix.internal.v1.assignment_pb2 import StepComponent, StepState
-from souverix.v1 import command_pb2, connectivity_pb2, node_pb2, rollout_pb2
+from souverix.internal.v1.assignment_pb2 import StepState
+from souverix.v1 import command_pb2, connectivity_pb2, drift_pb2, node_pb2, rollout_pb2
 
 #: The maximum length of a node's own explanation in a step's reason.
 MAX_DETAIL_LENGTH: Final = 400
 
 #: The polling interval for the heartbeat that completes a soak. Polling is needed because heartbeats create no events.
 HEARTBEAT_RECHECK_MS: Final = 2_000
+
+#: The polling interval for the redundancy group of a step that a node has yet to start. Its members can be in any
+#: domain.
+GROUP_RECHECK_MS: Final = 2_000
 
 #: The states and reasons with which a job's command ends without an effect, so that the job can issue it again.
 _WITHDRAWN_DELIVERIES = (
@@ -152,7 +153,7 @@ class _StepTracker:
         find_nodes: FindLabelledNodes,
         tracking_since_ms: int,
     ) -> None:
-        self._find_nodes, self._tracking_since_ms = find_nodes, tracking_since_ms
+        self._gate, self._tracking_since_ms = Gate(node.state_view, find_nodes, now_ms), tracking_since_ms
         self._node, self._report = node, node.report
         self._now_ms, self._has_recent_heartbeat = now_ms, has_recent_heartbeat
         self._is_changed = False
@@ -227,9 +228,12 @@ class _StepTracker:
             if live_since_ms > now_ms + MAX_AHEAD_MS:
                 live_since_ms = start_ms
             self._deadlines_ms.append(max(live_since_ms, start_ms) + evidence.REACTION_MS)
-        if self._withdraw_if_needed(step, link, live_since_ms):
+        if self._is_cancelled(step, link, live_since_ms):
+            self._undo(step)
             return None
-        is_postponed = self._is_postponed(step) or self._awaits_soak(step) or self._awaits_backlog(step)
+        waits = self._find_waits(step)
+        self._update_withdrawal_request(step, waits)
+        is_postponed = self._is_postponed(step) or any(self._postpones(wait, step) for wait in waits)
         if step.state == StepPhase.DRAINING.value:
             if not is_postponed:
                 return StepObservation.DRAIN_ENDED
@@ -266,22 +270,31 @@ class _StepTracker:
         unanswered_states = (command_pb2.DELIVERY_STATE_DISPATCHED, command_pb2.DELIVERY_STATE_INDETERMINATE)
         return step.state in AWAITING_RESULT and self._read_delivery(step).state in unanswered_states
 
-    def _awaits_soak(self, step: Step) -> bool:
-        """Returns whether the node is postponing a step until the soak of an earlier update has ended."""
-        return step.state in AWAITING_RESULT and find_awaited_soak(self._node, step, self._now_ms) is not None
+    def _find_waits(self, step: Step) -> list[Wait]:
+        """Asks the gate about a step without a result. Until a hook postpones a job's command, its deliverer asks."""
+        if step.state not in AWAITING_RESULT or (step.command_id and not step.was_postponed):
+            return []
+        node = self._node
+        waits, recheck_ms = self._gate.judge(node, describe_step(node, step))
+        if recheck_ms is not None:
+            self._deadlines_ms.append(recheck_ms)
+        is_staging = node_pb2.UPDATE_STATE_STAGING in evidence.list_attempt_states(step, self._report)
+        node_id = node.subject.partition("/")[2]
+        if (
+            (step.was_postponed or is_staging)
+            and not step.withdrawal_reason
+            and find_group(node.state_view, node.assignments.group_rule, node.domain, node_id)
+        ):
+            self._deadlines_ms.append(self._now_ms + GROUP_RECHECK_MS)
+        return waits
 
-    def _awaits_backlog(self, step: Step) -> bool:
-        """Returns whether the controller withholds a step until the rest of a sync backlog or bundle has arrived."""
-        return step.state in AWAITING_RESULT and self._node.is_step_held(step) and not self._has_started(step)
+    def _postpones(self, wait: Wait, step: Step) -> bool:
+        """Returns whether a wait stops a step's timeout. Once the step has started, only a soak does."""
+        is_effective = wait.reason == drift_pb2.WAIT_REASON_SOAK or not self._has_started(step)
+        return RULES[wait.reason].effect is StepEffect.POSTPONES and is_effective
 
     def _has_started(self, step: Step) -> bool:
-        """Returns whether the node's report shows that a policy step is past the point where it can be withdrawn."""
-        if step.command_id:
-            return False  # Only the command's result tells.
-        states = evidence.list_attempt_states(step, self._report)
-        if not states:
-            return self._report.matches_all(step.components)
-        return any(state != node_pb2.UPDATE_STATE_STAGING for state in states)
+        return evidence.has_started(step, self._report)
 
     def _is_untouched(self, step: Step) -> bool:
         """Returns whether the node's report shows no work on a policy step."""
@@ -292,44 +305,6 @@ class _StepTracker:
             or self._has_started(step)
         )
 
-    def _is_withheld(self, step: Step) -> bool:
-        """Returns whether a freeze or constraint took effect before the node received a policy step."""
-        if step.was_postponed or step.is_urgent or step.state not in AWAITING_RESULT:
-            return False
-        # Most nodes start at once, so only the late ones are worth the check.
-        timeout_ms = get_limits(step, self._node.assignments).timeout_ms
-        is_late = self._now_ms >= step.start_time.ToMilliseconds() + min(evidence.REACTION_MS, timeout_ms)
-        if not (is_late and self._is_untouched(step)):
-            return False
-        verdict = check_constraints(self._node, step, self._now_ms)
-        if verdict.until_ms is not None:
-            self._deadlines_ms.append(verdict.until_ms + 1)
-        return bool(verdict.reasons)
-
-    def _is_blocked_while_staging(self, step: Step) -> bool:
-        """Returns whether the node is still downloading or staging a step that its group no longer allows."""
-        if step.was_postponed or step.state not in AWAITING_RESULT:
-            return False
-        if {*evidence.list_attempt_states(step, self._report)} != {node_pb2.UPDATE_STATE_STAGING}:
-            return False
-        verdict = check_group(self._node, step, self._now_ms, self._find_nodes)
-        if verdict.until_ms is not None:
-            self._deadlines_ms.append(verdict.until_ms)
-        return bool(verdict.reasons)
-
-    def _is_superseded_before_start(self, step: Step) -> bool:
-        """Returns whether the node has yet to start a superseded step, and the newer revision has another spec."""
-        node = self._node
-        if step.was_postponed or step.state not in AWAITING_RESULT:
-            return False
-        if not is_superseded(node, step) or self._has_started(step):
-            return False
-        history = node.assignments.staged[step.source]
-        successor = history.withheld if step.revision == id_or_empty(history.target) else history.target
-        successor_spec = node.render_with(step.source, id_or_empty(successor))
-        expected_states = node.expected_components(successor_spec, _get_component_names(step))
-        return comparable_specs(expected_states) != comparable_specs(step.components)
-
     def _observe_offline_drain(self, step: Step, link: connectivity_pb2.LinkState) -> StepObservation | None:
         """Times out a draining node that stays offline, because its update may have started and brought it down."""
         limits = get_limits(step, self._node.assignments)
@@ -338,36 +313,26 @@ class _StepTracker:
         self._deadlines_ms.append(overdue_ms)
         return StepObservation.OVERDUE if self._now_ms >= overdue_ms else None
 
-    def _withdraw_if_needed(self, step: Step, link: connectivity_pb2.LinkState, live_since_ms: int | None) -> bool:
-        """Requests, abandons or completes the withdrawal of a postponed step. Returns whether the step is gone."""
-        if not self._is_cancelled(step, link, live_since_ms):
-            self._update_withdrawal_request(step)
-            return False
+    def _undo(self, step: Step) -> None:
+        """Completes a step's withdrawal."""
         source = step.source
         undo_step(self._node, step, self._now_ms)
         self._is_changed = True
-        # A restored step that is superseded too must not be delivered, not even until the next commit.
-        if (restored_step := find_step(self._node.record, source)) and self._is_superseded_before_start(restored_step):
-            self._update_withdrawal_request(restored_step)
-        return True
+        if restored_step := find_step(self._node.record, source):
+            self._update_withdrawal_request(restored_step, self._find_waits(restored_step))
 
-    def _update_withdrawal_request(self, step: Step) -> None:
+    def _update_withdrawal_request(self, step: Step, waits: list[Wait]) -> None:
         """Requests the withdrawal of a step that may no longer start, or abandons it if the step has started."""
-        if self._is_withheld(step) or self._is_blocked_while_staging(step) or self._is_superseded_before_start(step):
-            step.was_postponed = self._is_changed = True
-        if not is_withdrawable(step):
-            return
         if self._has_started(step):
-            step.was_postponed, step.withdrawal_reason = False, ""
-            self._is_changed = True
-        elif not step.withdrawal_reason:
-            verdict = check_may_start(self._node, step, self._now_ms, self._find_nodes)
-            if verdict.reasons:
-                step.withdrawal_reason = "; ".join(verdict.reasons)[:MAX_DETAIL_LENGTH]
-                set_time(step.update_time, self._now_ms)
+            if is_withdrawable(step):
+                step.was_postponed, step.withdrawal_reason = False, ""
                 self._is_changed = True
-            elif verdict.until_ms is not None:
-                self._deadlines_ms.append(max(verdict.until_ms, self._now_ms) + 1)
+        elif not step.withdrawal_reason and (
+            messages := [wait.message for wait in waits if RULES[wait.reason].effect is StepEffect.WITHDRAWS]
+        ):
+            step.was_postponed, step.withdrawal_reason = True, "; ".join(messages)[:MAX_DETAIL_LENGTH]
+            set_time(step.update_time, self._now_ms)
+            self._is_changed = True
 
     def _is_cancelled(self, step: Step, link: connectivity_pb2.LinkState, live_since_ms: int | None) -> bool:
         """Returns whether the node has confirmed that it dropped a postponed step without starting it."""
@@ -575,8 +540,3 @@ class _StepTracker:
 
 def _get_component_names(step: Step) -> list[str]:
     return [component.name for component in step.components]
-
-
-def comparable_specs(components: Iterable[StepComponent]) -> list[tuple[str, ...]]:
-    """Returns the expected specs of components in a comparable form, without their recorded health."""
-    return [(component.name, component.version, component.config_hash, component.updater) for component in components]

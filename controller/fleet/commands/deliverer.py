@@ -16,7 +16,7 @@ targets without changing the order at any node. This design is specific to Souve
 import enum
 import heapq
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -34,9 +34,11 @@ from controller.fleet.commands.delivery import (
 )
 from controller.fleet.commands.messages import CommandForNodes
 from controller.fleet.commands.window import CommandKey, DeliveryWindow
+from controller.fleet.gate.case import Wait
 from federation.events.clock import hlc_to_ms
 from souverix.command_lanes import LANE_LIMITS, Lane, get_lane
 from souverix.scripts import MAX_TIMEOUT_S
+from souverix.v1 import drift_pb2
 
 #: The longest timeout that a script can declare. It applies until the node reports the script's own timeout.
 MAX_SCRIPT_TIMEOUT_MS: Final = int(MAX_TIMEOUT_S * 1000)
@@ -270,14 +272,9 @@ class _Turn:
     in_flight: list[_OpenDelivery]
     #: The number of commands in each lane, including an older command that is about to be sent.
     occupancy: Counter[Lane]
-    #: Whether each kind of restriction allows a change. Commands under the same restriction must get the same verdict,
-    #: or a window that opens during the turn would let the later command go first.
-    verdicts: dict[tuple[bool, str | None], bool] = field(default_factory=dict)
     has_recheck: bool = False
     #: The controllers that have issued a held change. Their later changes wait too, to keep their order.
     held_issuers: set[str] = field(default_factory=set)
-    #: The redundancy group that denies the node a permit, or an empty string. None until a command has requested one.
-    blocking_group: str | None = None
 
     def has_room(self, lane: Lane) -> bool:
         """Returns whether another command may start in a lane."""
@@ -296,10 +293,9 @@ class Deliverer:
         find_rejection: Returns the reason code why a command must not be sent to a node, or an empty string. It is
             called before every attempt, and when a new command has to wait.
         is_returning: Returns whether a node is connected, but locked until its backlog is reconciled.
-        may_change: Returns whether constraints, freezes and the command's job, if any, allow a change to a node.
+        find_waits: Returns the gate's reasons why a command may not start on a node. Report the end of a backlog hold
+            as `ChangeAllowed`.
         awaits_permit: Returns whether a command lacks a permit from the node's redundancy group.
-        find_blocking_group: Returns the name of the redundancy group that denies that permit, or an empty string.
-        is_held: Returns whether an incomplete backlog holds a command for a node. Report the end as `ChangeAllowed`.
         has_recovered: False while a rolled-back log may still recover lost events. Until then, only a node's answer can
             finish a delivery. Create a new deliverer when this value changes.
     """
@@ -311,20 +307,16 @@ class Deliverer:
         random_fraction: Callable[[], float],
         find_rejection: Callable[[CommandForNodes, str], str] = lambda command, node: "",
         is_returning: Callable[[str], bool] = lambda node: False,
-        may_change: Callable[[CommandForNodes, str], bool] = lambda command, node: True,
+        find_waits: Callable[[CommandForNodes, str], Sequence[Wait]] = lambda command, node: (),
         awaits_permit: Callable[[CommandForNodes, str], bool] = lambda command, node: False,
-        find_blocking_group: Callable[[CommandForNodes, str], str] = lambda command, node: "",
-        is_held: Callable[[CommandForNodes, str], bool] = lambda command, node: False,
         *,
         has_recovered: bool = True,
     ) -> None:
         self._has_recovered = has_recovered
         self._find_rejection = find_rejection
         self._is_returning = is_returning
-        self._may_change = may_change
+        self._find_waits = find_waits
         self._awaits_permit = awaits_permit
-        self._find_blocking_group = find_blocking_group
-        self._is_held = is_held
         self._fencing_token = fencing_token
         self._rewound_ms = rewound_ms
         self._random = random_fraction
@@ -603,56 +595,46 @@ class Deliverer:
         if now_ms >= command.expire_ms or open_delivery.cancel_requested:
             return  # The delivery ends when the log has recovered.
         # Every result gives the node a turn, so a long queue must not be checked again each time.
-        stays_queued = delivery.reason == WAITS_FOR_EARLIER and not turn.has_room(lane)
-        if (
-            delivery.state is DeliveryState.PENDING
-            and not stays_queued
-            and (reason := self._find_rejection(command, node))
-        ):
+        if delivery.reason == WAITS_FOR_EARLIER and not turn.has_room(lane):
+            yield from self._announce_waiting_change(turn) if lane.changes_node else ()
+            return
+        if delivery.state is DeliveryState.PENDING and (reason := self._find_rejection(command, node)):
             yield from self._transition(open_delivery, DeliveryTrigger.REJECT, now_ms, reason)
-        elif self._is_held(command, node) or (lane.changes_node and command.issuing_controller in turn.held_issuers):
+            return
+        waits = self._find_waits(command, node)
+        is_held = any(wait.reason == drift_pb2.WAIT_REASON_BACKLOG_HOLD for wait in waits)
+        # The node's own earlier command is the better explanation, if its group is the only other one.
+        is_queued = not turn.has_room(lane) and all(wait.group for wait in waits)
+        if is_held or (lane.changes_node and command.issuing_controller in turn.held_issuers):
             if lane.changes_node:
                 turn.held_issuers.add(command.issuing_controller)
             yield from self._wait(open_delivery, WAITS_FOR_BACKLOG)
         elif not command.is_supported:
             yield from self._wait(open_delivery, "CONTROLLER_TOO_OLD")
-        elif command.job and not self._may_change(command, node):
+        elif waits and command.job:
             if delivery.state is DeliveryState.PENDING:
                 yield from self._transition(open_delivery, DeliveryTrigger.WITHDRAW, now_ms)
             else:
                 yield from self._send_cancel(open_delivery, turn.link, CancelCause.NOT_RESENT)
-        elif lane.changes_node and not command.job and not self._meets_restrictions(command, turn):
-            self._recheck_later(open_delivery, turn, now_ms)
-            yield from self._wait(open_delivery, MUST_NOT_CHANGE)
-        elif not turn.has_room(lane):
+        elif is_queued:
             yield from self._wait(open_delivery, WAITS_FOR_EARLIER)
             if lane.changes_node:
                 yield from self._announce_waiting_change(turn)
+        elif waits:
+            self._recheck_later(open_delivery, turn, now_ms)
+            yield from self._wait(open_delivery, MUST_NOT_CHANGE, waits[0].group.group.name if waits[0].group else "")
         elif _is_resend_too_soon(delivery, now_ms):
             open_delivery.retry_ms = delivery.update_ms + RESEND_AFTER_RELINK_MS
             turn.occupancy[Lane.CHANGE if lane.changes_node else lane] += 1
         elif lane.changes_node and self._awaits_permit(command, node):
-            yield from self._wait_for_permit(open_delivery, turn, now_ms)
+            turn.occupancy[Lane.CHANGE] += 1  # The permit is about to be granted, and later changes must not overtake.
+            self._recheck_later(open_delivery, turn, now_ms)
+            yield RequestPermit(open_delivery.delivery.target)
+            yield from self._wait(open_delivery, MUST_NOT_CHANGE)
         else:
             turn.occupancy[lane] += 1
             turn.in_flight.append(open_delivery)
             yield from self._send(open_delivery, turn.link, now_ms)
-
-    def _wait_for_permit(self, open_delivery: _OpenDelivery, turn: _Turn, now_ms: int) -> Iterator[Effect]:
-        """Holds a change back for its redundancy group. Only the node's oldest such change requests the permit."""
-        if turn.blocking_group is None:
-            turn.blocking_group = self._find_blocking_group(open_delivery.command, turn.link.node)
-            # Unless the group denies it, the permit is about to be granted, and later changes must not overtake.
-            turn.occupancy[Lane.CHANGE] += not turn.blocking_group
-            self._recheck_later(open_delivery, turn, now_ms)
-            yield RequestPermit(open_delivery.delivery.target)
-        yield from self._wait(open_delivery, MUST_NOT_CHANGE, turn.blocking_group)
-
-    def _meets_restrictions(self, command: CommandForNodes, turn: _Turn) -> bool:
-        restriction = (command.obeys_constraints, command.override_domain)
-        if restriction not in turn.verdicts:
-            turn.verdicts[restriction] = self._may_change(command, turn.link.node)
-        return turn.verdicts[restriction]
 
     def _recheck_later(self, open_delivery: _OpenDelivery, turn: _Turn, now_ms: int) -> None:
         """Schedules another turn for the node. The jitter spreads the rechecks of a command's targets."""

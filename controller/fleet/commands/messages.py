@@ -34,7 +34,7 @@ from federation.events.identifiers import Key
 from federation.events.invalid_values import remove_invalid
 from federation.events.merge import compute_etag
 from souverix.agent.v1 import nodelink_pb2
-from souverix.command_lanes import Lane, get_lane
+from souverix.command_lanes import get_lane
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import command_pb2
 
@@ -81,14 +81,6 @@ class CommandForNodes:
     def needs_permission(self) -> bool:
         """Whether the command must wait while changes to the node are blocked."""
         return changes_node(self.action)
-
-    @property
-    def obeys_constraints(self) -> bool:
-        """Whether maintenance windows and other constraints apply to the command, in addition to freezes."""
-        # A repair is delivered like an edit, so overriding the constraints of its command would achieve nothing.
-        if self.action.HasField("apply_desired_state"):
-            return True
-        return get_lane(self.action) is Lane.CHANGE and self.override_domain is None
 
 
 def changes_node(action: command_pb2.Action) -> bool:

@@ -1,4 +1,4 @@
-"""Decides whether a change to a node may start.
+"""Evaluates freezes, maintenance windows and other constraints, for the gate (`controller/fleet/gate/`).
 
 The node's own constraints and the constraints and freezes of every domain on its path must all allow the change, and
 the change must be expected to finish in time. An emergency command, or an exception for a policy or job, lifts all
@@ -11,11 +11,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
-from controller.fleet.desired.effective import EffectiveState
 from controller.fleet.domain_rules import path_to
-from controller.fleet.held_reports import find_latest_report
 from controller.fleet.state_view import StateView
-from federation.events.aspects import DOMAIN_SPEC, LINK_STATE
+from federation.events.aspects import DOMAIN_SPEC
 from federation.events.features import is_understood
 from souverix.settings.time_windows import parse_windows
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
@@ -30,7 +28,8 @@ MAX_UPDATE_S: Final = 12 * 3600
 MAX_AHEAD_MS: Final = 366 * 24 * 3600 * 1000
 MAX_SEARCH_STEPS: Final = 100
 
-_NEVER_MS: Final = sys.maxsize
+#: The end of a period that does not end.
+NEVER_MS: Final = sys.maxsize
 
 
 class ConstraintLevel(NamedTuple):
@@ -124,8 +123,8 @@ def check_levels(levels: Iterable[ConstraintLevel], now_ms: int) -> ChangeVerdic
     spans = [period for level in levels for period in _iter_allowed_periods(level, now_ms)]
     reasons = tuple(reason for span, reason in spans if span.start_ms > now_ms)
     boundaries_ms = (span.start_ms if span.start_ms > now_ms else span.end_ms for span, _ in spans)
-    until_ms = min(boundaries_ms, default=_NEVER_MS)
-    return ChangeVerdict(reasons, None if until_ms == _NEVER_MS else until_ms)
+    until_ms = min(boundaries_ms, default=NEVER_MS)
+    return ChangeVerdict(reasons, None if until_ms == NEVER_MS else until_ms)
 
 
 def describe_unsupported(levels: Iterable[ConstraintLevel]) -> list[str]:
@@ -140,57 +139,22 @@ def describe_unsupported(levels: Iterable[ConstraintLevel]) -> list[str]:
     ]
 
 
-def check_change_allowed(
-    state_view: StateView,
-    domain: str,
-    subject: str,
-    effective: EffectiveState,
-    now_ms: int,
-    domain_levels: Iterable[ConstraintLevel] | None = None,
-    *,
-    has_started: bool = False,
-    obeys_windows: bool = True,
-    is_rollback: bool = False,
-) -> ChangeVerdict:
-    """Checks whether a change to a node may start.
-
-    Args:
-        state_view: The replicated state.
-        domain: The node's domain.
-        subject: The node's subject, "nodes/{id}".
-        effective: The node's effective state, which provides its own constraints.
-        domain_levels: The domain constraints to apply. Defaults to `get_inherited_constraints`.
-        has_started: Whether the change is already in progress, in which case it may continue until the window closes.
-        obeys_windows: If false, maintenance windows are ignored.
-        is_rollback: Whether the change is the rollback after an abort, which unsupported settings do not delay.
-    """
-    node_level = ConstraintLevel(effective.decided_by.get("constraints", ""), effective.desired.constraints)
-    levels = [*(get_inherited_constraints(state_view, domain) if domain_levels is None else domain_levels), node_level]
-    levels = levels if obeys_windows else without_windows(levels)
-    report_write = find_latest_report(state_view, domain, subject)
-    report = node_pb2.ActualState() if report_write is None else report_write.body()
-    update_duration_s = 1 if has_started else estimate_update_s(report)
-    reasons = [
-        reason
-        for level in levels
-        for period, reason in _iter_allowed_periods(level, now_ms)
+def list_active_freezes(level: ConstraintLevel, now_ms: int) -> list[tuple[domain_pb2.ChangeFreeze, str]]:
+    """Returns a level's freezes that are in effect, each with a message."""
+    return [
+        (freeze, reason)
+        for freeze in level.freezes
+        for period, reason in _iter_freeze_period(level, freeze, now_ms)
         if period.start_ms > now_ms
     ]
-    next_period = find_allowed_period(levels, now_ms, update_duration_s * 1000)
-    if not reasons and (next_period is None or next_period.start_ms > now_ms):
-        reasons.append(
-            f"an update takes about {update_duration_s / 60:.0f} minutes and would not finish within the allowed period"
+
+
+def iter_closed_windows(levels: Iterable[ConstraintLevel], now_ms: int) -> Iterator[tuple[ConstraintLevel, str]]:
+    """Yields the levels whose maintenance window is closed, each with a message."""
+    for level in levels:
+        yield from (
+            (level, reason) for period, reason in _iter_window_period(level, now_ms) if period.start_ms > now_ms
         )
-    until_ms = None
-    if reasons and next_period is not None:
-        until_ms = next_period.start_ms
-    elif next_period is not None and next_period.end_ms != _NEVER_MS:
-        until_ms = next_period.end_ms - update_duration_s * 1000
-    link = LINK_STATE.read(state_view, domain, subject) or connectivity_pb2.LinkState()
-    unmet_conditions = [*_unmet_conditions(levels, report.runtime, link.mode)]
-    if not (has_started or is_rollback):
-        unmet_conditions += describe_unsupported(levels)
-    return ChangeVerdict((*reasons, *unmet_conditions), None if unmet_conditions else until_ms)
 
 
 def find_allowed_period(levels: Iterable[ConstraintLevel], at_ms: int, needed_ms: int = 1) -> AllowedPeriod | None:
@@ -203,7 +167,7 @@ def find_allowed_period(levels: Iterable[ConstraintLevel], at_ms: int, needed_ms
     for _ in range(MAX_SEARCH_STEPS):
         periods = [period for level in levels for period, _ in _iter_allowed_periods(level, at_ms)]
         start_ms = max([at_ms, *(period.start_ms for period in periods)])
-        end_ms = min([_NEVER_MS, *(period.end_ms for period in periods)])
+        end_ms = min([NEVER_MS, *(period.end_ms for period in periods)])
         if end_ms - start_ms >= needed_ms:
             return AllowedPeriod(start_ms, end_ms)
         at_ms = max(start_ms, end_ms)
@@ -246,29 +210,39 @@ def _iter_allowed_periods(level: ConstraintLevel, at_ms: int) -> Iterator[tuple[
     Each period is paired with a message that explains why a change must wait for it.
     """
     if level.blocker:
-        yield AllowedPeriod(_NEVER_MS, _NEVER_MS), level.blocker
+        yield AllowedPeriod(NEVER_MS, NEVER_MS), level.blocker
+    yield from _iter_window_period(level, at_ms)
+    for freeze in level.freezes:
+        yield from _iter_freeze_period(level, freeze, at_ms)
+
+
+def _iter_window_period(level: ConstraintLevel, at_ms: int) -> Iterator[tuple[AllowedPeriod, str]]:
     window_spec = level.constraints.maintenance_window
     if window_spec:
         windows = parse_windows(window_spec)
         if windows is None:
             yield (
-                AllowedPeriod(_NEVER_MS, _NEVER_MS),
+                AllowedPeriod(NEVER_MS, NEVER_MS),
                 f"{level.name} has an invalid maintenance window: {window_spec!r}",
             )
         else:
             start, end = windows.period(datetime.fromtimestamp(at_ms / 1000, UTC))
             span = AllowedPeriod(int(start.timestamp()) * 1000, int(end.timestamp()) * 1000)
             yield span, f"{level.name} allows changes only during {window_spec}"
-    for freeze in level.freezes:
-        start_ms, end_ms = freeze.start_time.ToMilliseconds(), freeze.end_time.ToMilliseconds()
-        if at_ms < start_ms:
-            yield AllowedPeriod(at_ms, start_ms), ""
-        elif at_ms < end_ms:
-            yield AllowedPeriod(end_ms, _NEVER_MS), f"{level.name} is frozen: {freeze.reason}"
 
 
-def _unmet_conditions(
-    levels: Sequence[ConstraintLevel], runtime: node_pb2.RuntimeState, mode: connectivity_pb2.ConnectivityMode
+def _iter_freeze_period(
+    level: ConstraintLevel, freeze: domain_pb2.ChangeFreeze, at_ms: int
+) -> Iterator[tuple[AllowedPeriod, str]]:
+    start_ms, end_ms = freeze.start_time.ToMilliseconds(), freeze.end_time.ToMilliseconds()
+    if at_ms < start_ms:
+        yield AllowedPeriod(at_ms, start_ms), ""
+    elif at_ms < end_ms:
+        yield AllowedPeriod(end_ms, NEVER_MS), f"{level.name} is frozen: {freeze.reason}"
+
+
+def iter_unmet_conditions(
+    levels: Sequence[ConstraintLevel], runtime: node_pb2.RuntimeState, mode: int
 ) -> Iterator[str]:
     """Yields a message for each battery or connectivity constraint that the node does not meet."""
     min_pct = get_required_battery_pct(levels)

@@ -60,9 +60,14 @@ def get_revision_restrictions(state_view: StateView, revision: Revision, domain:
     """Returns the freezes, constraints and blockers that delay a revision in a domain at `now_ms`."""
     name = get_resource_name(revision.owner, f"policies/{revision.policy}")
     restrictions = get_restrictions(state_view, domain, name, now_ms)
-    if blocker := why_release_changed(state_view, revision) or explain_missing_release(state_view, revision, domain):
+    if blocker := explain_release_wait(state_view, revision, domain):
         restrictions.levels.append(ConstraintLevel(name, node_pb2.Constraints(), blocker=blocker))
     return restrictions
+
+
+def explain_release_wait(state_view: StateView, revision: Revision, domain: str) -> str:
+    """Returns why a revision's releases keep it from starting in a domain, or an empty string."""
+    return why_release_changed(state_view, revision) or explain_missing_release(state_view, revision, domain)
 
 
 def why_unapproved(history: PolicyHistory) -> str:

@@ -104,14 +104,17 @@ def why_unapproved(job: Job) -> str:
     return "a user other than the author must approve the job" if is_waiting else ""
 
 
+def why_unsupported(job: Job) -> str:
+    """Returns why this release cannot run a job, or an empty string. An unknown field could narrow its selection."""
+    if is_understood(job.spec):
+        return ""
+    return explain_removed_action(job.spec.action) or "the job needs a newer controller"
+
+
 def get_job_restrictions(state_view: StateView, job: Job, domain: str, now_ms: int) -> Restrictions:
     """Returns the constraints, freezes, missing approvals and revocations that block a job in a domain at `now_ms`."""
     restrictions = get_restrictions(state_view, domain, job.name, now_ms)
-    if is_understood(job.spec):
-        reason = why_revoked(job) or why_unapproved(job)
-    else:  # An unknown field could narrow the job to fewer nodes.
-        reason = explain_removed_action(job.spec.action) or "the job needs a newer controller"
-    if reason:
+    if reason := why_unsupported(job) or why_revoked(job) or why_unapproved(job):
         restrictions.levels.append(ConstraintLevel(job.name, node_pb2.Constraints(), blocker=reason))
     return restrictions
 

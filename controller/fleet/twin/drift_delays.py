@@ -1,76 +1,120 @@
-"""Explains why a node has not yet been assigned the state that its policies declare.
+"""Builds `Drift.delays`, which relates the reasons why changes wait to the differences that they explain."""
 
-The messages never quote the reason for a pause or abort, which can mention nodes that the caller is not allowed to see.
-"""
-
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from controller.fleet.assignment.assigned import AssignedNode
-from controller.fleet.assignment.backlog_holds import AWAITS_BACKLOG
-from controller.fleet.assignment.record import open_steps
-from controller.fleet.assignment.redundancy_groups import find_group, find_group_rule, read_permit
-from controller.fleet.assignment.soaks import check_soaks, find_awaited_soak, find_step_soak, find_withheld_edits
+from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.configuration_drift import FieldDifference
-from controller.fleet.desired.change_rules import check_change_allowed, check_levels
-from controller.fleet.revisions.revision import Revision
-from controller.fleet.rollouts.gates import get_revision_restrictions, why_release_changed
+from controller.fleet.gate.case import Wait
+from controller.fleet.gate.changes import Stage
 from controller.fleet.state_view import summarize_names
 from controller.fleet.twin.compliance import find_drift_sources
 from controller.fleet.twin.component_drift import DriftObject
 from controller.fleet.twin.drift import MAX_DETAILS, NodeDrift
+from controller.fleet.twin.waits import PendingChange
 from souverix.v1 import drift_pb2
 from souverix.v1.drift_pb2 import DriftDelay
 
 _MAX_NAMED_COMPONENTS = 5
 
 
-def explain_delays(drift: NodeDrift) -> list[DriftDelay]:
-    """Returns the reasons why desired changes have not been rolled out to a node yet."""
-    delays = [*_iter_assignment_delays(drift), *_iter_unmanaged_delays(drift), *_iter_approval_delays(drift.node)]
+#: The coarser reason that a delay has for a wait. It is BLOCKED for all others.
+_DELAY_REASONS = {
+    drift_pb2.WAIT_REASON_APPROVAL: drift_pb2.DELAY_REASON_APPROVAL,
+    drift_pb2.WAIT_REASON_ABORT: drift_pb2.DELAY_REASON_ABORTED,
+    drift_pb2.WAIT_REASON_PAUSE: drift_pb2.DELAY_REASON_PAUSED,
+    drift_pb2.WAIT_REASON_RESTORE_HOLD: drift_pb2.DELAY_REASON_HELD,
+    drift_pb2.WAIT_REASON_BACKLOG_HOLD: drift_pb2.DELAY_REASON_HELD,
+    drift_pb2.WAIT_REASON_QUARANTINE: drift_pb2.DELAY_REASON_CONNECTION,
+    drift_pb2.WAIT_REASON_MAINTENANCE: drift_pb2.DELAY_REASON_CONNECTION,
+    drift_pb2.WAIT_REASON_OFFLINE: drift_pb2.DELAY_REASON_CONNECTION,
+    drift_pb2.WAIT_REASON_OTHER_UPDATE: drift_pb2.DELAY_REASON_ROLLOUT,
+    drift_pb2.WAIT_REASON_CONDITION: drift_pb2.DELAY_REASON_ROLLOUT,
+    drift_pb2.WAIT_REASON_WAVE: drift_pb2.DELAY_REASON_WAVE,
+    drift_pb2.WAIT_REASON_SLOT: drift_pb2.DELAY_REASON_SLOT,
+}
+
+#: The reasons that differ for a revision that is not assigned yet, and for an assigned spec.
+_REVISION_REASONS = _DELAY_REASONS | {drift_pb2.WAIT_REASON_GROUP: drift_pb2.DELAY_REASON_ROLLOUT}
+_SPEC_REASONS = _DELAY_REASONS | {drift_pb2.WAIT_REASON_GUARD: drift_pb2.DELAY_REASON_GUARDED}
+
+#: What a delay says about a revision. It "has not been rolled out to this node yet" for all other reasons.
+_PREDICATES = {
+    drift_pb2.DELAY_REASON_APPROVAL: "awaits approval",
+    drift_pb2.DELAY_REASON_ABORTED: "was aborted",
+    drift_pb2.DELAY_REASON_PAUSED: "is paused",
+    drift_pb2.DELAY_REASON_BLOCKED: "is blocked",
+    drift_pb2.DELAY_REASON_HELD: "is held",
+}
+
+
+def explain_delays(drift: NodeDrift, changes: Sequence[PendingChange]) -> list[DriftDelay]:
+    """Returns why a node lacks its declared state. `changes` are the result of `list_declared_changes`."""
+    steps = [item for item in changes if item.change.source and item.change.stage is Stage.PROPOSED]
+    if blocker := drift.node.blocker:
+        fields = [item.field for item in drift.objects]
+        delays = [DriftDelay(reason=drift_pb2.DELAY_REASON_BLOCKED, message=blocker, fields=fields)]
+    else:
+        delays = list(_iter_spec_delays(drift, [item for item in changes if item not in steps]))
+    delays += [*_iter_revision_delays(drift, steps), *_iter_unmanaged_delays(drift)]
     for delay in delays:
         del delay.fields[MAX_DETAILS:]
     return delays
 
 
-def _iter_assignment_delays(drift: NodeDrift) -> Iterator[DriftDelay]:
-    node, unassigned_drift = drift.node, [item for item in drift.objects if not item.is_assigned]
-    if blocker := node.blocker:
-        fields = [item.field for item in drift.objects]
-        yield DriftDelay(reason=drift_pb2.DELAY_REASON_BLOCKED, message=blocker, fields=fields)
-        return
-    for component, message in sorted(drift.guarded.items()):
-        fields = [item.field for item in unassigned_drift if item.governed.component == component]
-        reason = drift_pb2.DELAY_REASON_HELD if component in drift.held else drift_pb2.DELAY_REASON_GUARDED
-        yield DriftDelay(reason=reason, message=message, fields=fields)
-    unassigned_drift = [item for item in unassigned_drift if item.governed.component not in drift.guarded]
-    held_names = node.find_backlog_held_components()
-    if fields := [item.field for item in drift.objects if item.governed.component in held_names]:
-        yield DriftDelay(reason=drift_pb2.DELAY_REASON_HELD, message=f"the change is {AWAITS_BACKLOG}", fields=fields)
-    unassigned_drift = [item for item in unassigned_drift if item.governed.component not in held_names]
-    soaks = check_soaks(node, drift.now_ms).awaited
-    for step in open_steps(node.record):
-        if soak := find_awaited_soak(node, step, drift.now_ms):
-            soaks |= {component.name: soak for component in step.components}
-    for component, soak in sorted(soaks.items()):
-        if fields := [item.field for item in drift.objects if item.governed.component == component]:
-            message = f"the change is waiting for {soak.describe()}"
-            yield DriftDelay(reason=drift_pb2.DELAY_REASON_BLOCKED, message=message, fields=fields)
-    for component, policy in sorted(find_withheld_edits(node).items()):
-        if fields := [item.field for item in drift.objects if item.governed.component == component]:
-            message = f"the change would repeat the failed update of {component}; retry or abort {policy}"
-            yield DriftDelay(reason=drift_pb2.DELAY_REASON_BLOCKED, message=message, fields=fields)
-    waiting_drift = [item for item in unassigned_drift if item.governed.component not in soaks]
-    if fields := [item.field for item in waiting_drift if item.field in drift.undelivered_fields]:
-        yield _explain_undelivered(node, fields, drift.now_ms)
-    unassigned_drift = [item for item in unassigned_drift if item.field not in drift.undelivered_fields]
-    lagging_policies = set(node.outdated_policies())
+def _iter_spec_delays(drift: NodeDrift, changes: Sequence[PendingChange]) -> Iterator[DriftDelay]:
+    """Yields the delays of the node's assigned spec."""
+    unexplained_fields = [item.field for item in drift.objects if item.field in drift.undelivered_fields]
+    for change, waits in changes:
+        for wait in waits:
+            reason, names = _SPEC_REASONS.get(wait.reason, drift_pb2.DELAY_REASON_BLOCKED), wait.components
+            is_guarded = wait.reason in (drift_pb2.WAIT_REASON_GUARD, drift_pb2.WAIT_REASON_RESTORE_HOLD)
+            fields = [
+                item.field
+                for item in drift.objects
+                if item.governed.component in (names or change.components or ())
+                and (names or item.is_assigned or item.field in drift.undelivered_fields)
+            ]
+            if fields or is_guarded:
+                message = wait.message if names else f"the change is waiting: {wait.message}"
+                yield DriftDelay(reason=reason, message=message, fields=fields)
+                unexplained_fields = [field for field in unexplained_fields if field not in fields]
+    if unexplained_fields:
+        message = "the change has not reached this node yet"
+        yield DriftDelay(reason=drift_pb2.DELAY_REASON_ROLLOUT, message=message, fields=unexplained_fields)
+
+
+def _iter_revision_delays(drift: NodeDrift, steps: Sequence[PendingChange]) -> Iterator[DriftDelay]:
+    """Yields one delay for each declared revision that is not assigned to the node."""
+    node, lagging_policies = drift.node, set(drift.node.outdated_policies())
+    unassigned_drift = [
+        item
+        for item in drift.objects
+        if not (item.is_assigned or item.governed.component in drift.guarded or item.field in drift.undelivered_fields)
+    ]
     causes = _find_delay_causes(node, unassigned_drift, lagging_policies)
-    for policy, history in node.assignments.staged.items():
-        if policy in lagging_policies and (revision := history.current) is not None:
-            reason, text = _explain_policy_lag(node, policy, revision, drift.now_ms)
-            delay = _build_delay(reason, policy, revision, text)
-            delay.fields.extend(name for name, policies in causes.items() if policy in policies)
-            yield delay
+    for change, waits in steps:
+        history = node.assignments.histories[change.source]
+        if change.revision == id_or_empty(history.current) and change.source in lagging_policies and not node.blocker:
+            fields = [name for name, policies in causes.items() if change.source in policies]
+        elif any(wait.reason == drift_pb2.WAIT_REASON_APPROVAL for wait in waits):
+            fields = []
+        else:
+            continue
+        reasons = (_REVISION_REASONS.get(wait.reason, drift_pb2.DELAY_REASON_BLOCKED) for wait in waits)
+        reason = next(reasons, drift_pb2.DELAY_REASON_ROLLOUT)
+        predicate = _PREDICATES.get(reason, "has not been rolled out to this node yet")
+        details = "; ".join(filter(None, map(_describe_detail, waits)))
+        message = ": ".join(
+            filter(None, (f"revision {change.revision} of {history.owner}/{history.policy} {predicate}", details))
+        )
+        yield DriftDelay(reason=reason, policy=change.source, revision=change.revision, message=message, fields=fields)
+
+
+def _describe_detail(wait: Wait) -> str:
+    """Returns a wait's message, unless it only repeats one of `_PREDICATES`."""
+    is_repetition = wait.message in ("the rollout is paused", "the rollout is aborted")
+    return "" if is_repetition or wait.reason == drift_pb2.WAIT_REASON_APPROVAL else wait.message
 
 
 def _iter_unmanaged_delays(drift: NodeDrift) -> Iterator[DriftDelay]:
@@ -90,20 +134,6 @@ def _iter_unmanaged_delays(drift: NodeDrift) -> Iterator[DriftDelay]:
             "node.toml and restart the agent, or stop declaring the component for this node"
         )
         yield DriftDelay(reason=drift_pb2.DELAY_REASON_BLOCKED, message=message, fields=sorted(map(str, fields)))
-
-
-def _explain_undelivered(node: AssignedNode, fields: list[str], now_ms: int) -> DriftDelay:
-    verdict = check_change_allowed(node.state_view, node.domain, node.subject, node.desired, now_ms)
-    if verdict.reasons:
-        message = f"the change is waiting: {'; '.join(verdict.reasons)}"
-        return DriftDelay(reason=drift_pb2.DELAY_REASON_BLOCKED, message=message, fields=fields)
-    state_view, domain, node_id = node.state_view, node.domain, node.subject.partition("/")[2]
-    group = find_group(state_view, find_group_rule(state_view, domain), domain, node_id)
-    if group is not None and not read_permit(state_view, domain, node_id).components:
-        message = f"the change is waiting for redundancy group {group.name}"
-        return DriftDelay(reason=drift_pb2.DELAY_REASON_BLOCKED, message=message, fields=fields)
-    message = "the change has not reached this node yet"
-    return DriftDelay(reason=drift_pb2.DELAY_REASON_ROLLOUT, message=message, fields=fields)
 
 
 def _find_delay_causes(
@@ -127,49 +157,3 @@ def _find_delay_causes(
         name: desired_sources[name] & lagging_policies or assigned_sources[name] & lagging_policies or lagging_policies
         for name in desired_sources
     }
-
-
-def _explain_policy_lag(
-    node: AssignedNode, policy: str, revision: Revision, now_ms: int
-) -> tuple[drift_pb2.DelayReason, str]:
-    state_view, domain = node.state_view, node.domain
-    if revision.is_aborted:
-        return drift_pb2.DELAY_REASON_ABORTED, "was aborted"
-    if revision.is_held_for_merge:
-        return drift_pb2.DELAY_REASON_PAUSED, "waits for the merge with a concurrent edit"
-    if revision.is_paused or why_release_changed(state_view, revision):
-        return drift_pb2.DELAY_REASON_PAUSED, "is paused"
-    if revision is node.assignments.histories[policy].withheld:
-        text = f"is withheld from air-gapped site {revision.site} until it is stable"
-        return drift_pb2.DELAY_REASON_ROLLOUT, text
-    blocker = node.explain_blocked_update(policy, revision.id)
-    if not blocker:
-        restrictions = get_revision_restrictions(state_view, revision, domain, now_ms)
-        levels = restrictions.levels
-        if restrictions.has_exception:
-            verdict = check_levels(levels, now_ms)
-        else:
-            verdict = check_change_allowed(state_view, domain, node.subject, node.desired, now_ms, levels)
-        blocker = "; ".join(verdict.reasons)
-    if blocker:
-        return drift_pb2.DELAY_REASON_BLOCKED, f"is blocked: {blocker}"
-    if soak := find_step_soak(node, policy, now_ms):
-        return drift_pb2.DELAY_REASON_BLOCKED, f"is waiting for {soak.describe()}"
-    return drift_pb2.DELAY_REASON_ROLLOUT, "has not been rolled out to this node yet"
-
-
-def _iter_approval_delays(node: AssignedNode) -> Iterator[DriftDelay]:
-    for policy, history in node.assignments.histories.items():
-        latest = history.latest
-        if (
-            latest is not None
-            and latest is not history.current
-            and not latest.is_approved
-            and not node.is_at_revision(policy, latest.id)
-        ):
-            yield _build_delay(drift_pb2.DELAY_REASON_APPROVAL, policy, latest, "awaits approval")
-
-
-def _build_delay(reason: drift_pb2.DelayReason, policy: str, revision: Revision, text: str) -> DriftDelay:
-    message = f"revision {revision.id} of {revision.owner}/{revision.policy} {text}"
-    return DriftDelay(reason=reason, policy=policy, revision=revision.id, message=message)

@@ -5,13 +5,13 @@ from collections.abc import Iterator
 from controller.features.rollouts.status import build_rollout_message
 from controller.fleet.state_view import exists
 from controller.fleet.twin.drift import DriftAnalyzer
-from controller.fleet.twin.drift_delays import explain_delays
 from controller.fleet.twin.node import find_node
 from souverix.v1 import drift_pb2, rollout_pb2
 from tests.simulation.rollouts.checks import require
 from tests.simulation.rollouts.counts import RolloutCounts, describe
 from tests.simulation.rollouts.harness import Rollouts, Twin
 from tests.simulation.rollouts.model import CANARY, ROOT, VERSION, Policy, Values, crosses_irreversible_reason
+from tests.support.waits import list_delays
 
 
 class AtRest:
@@ -92,7 +92,7 @@ class AtRest:
 
     def _check_reason(self, twin: Twin, name: str, wanted: Values) -> None:
         """I27: a component that is out of date is reported as such, and all reported reasons are true."""
-        rollouts, component, delays = self._rollouts, twin.node.components[name], explain_delays(twin.drift)
+        rollouts, component, delays = self._rollouts, twin.node.components[name], list_delays(twin.drift)
         described = f"{twin.node.name} runs {name} {component.values} instead of {wanted}"
         for delay in delays:
             require(self._is_true(twin, delay), "I27", f"{described}, and nothing explains why {delay.message}")

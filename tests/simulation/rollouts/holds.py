@@ -3,12 +3,12 @@
 from typing import TYPE_CHECKING
 
 from controller.fleet.twin.drift import DriftAnalyzer
-from controller.fleet.twin.drift_delays import explain_delays
 from controller.fleet.twin.node import find_node
 from souverix.v1 import drift_pb2
 from tests.simulation.replica import Replica
 from tests.simulation.rollouts.checks import require
 from tests.simulation.rollouts.nodes import Node
+from tests.support.waits import list_delays
 
 if TYPE_CHECKING:
     from tests.simulation.rollouts.harness import Rollouts
@@ -27,7 +27,7 @@ def check_hold(rollouts: Rollouts, replica: Replica, node: Node) -> None:
     has_lost_writes = controller.name in rollouts.fleet.history.forgetful
     require(has_lost_writes or (node.moves and rollouts.may_have_lost_writes), "I44", f"{described}, but lost nothing")
     require(drift.state != drift_pb2.DRIFT_STATE_IN_SPEC, "I44", f"{described}, but in spec")
-    reasons = [delay.reason for delay in explain_delays(drift)]
+    reasons = [delay.reason for delay in list_delays(drift)]
     require(drift_pb2.DELAY_REASON_HELD in reasons or drift.node.blocker, "I44", f"{described}, but does not say so")
     if not drift.node.blocker:
         assigned = rollouts.declaration(state, node.domain, node).merge(rollouts.specs(rollouts.pins(drift.node)))

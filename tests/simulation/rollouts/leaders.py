@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from controller.features.rollouts.engine import Engine, RolloutDecision, affects_assignments
 from controller.fleet.assignment.assigned import Assignments
-from controller.fleet.assignment.desired_state import DesiredStates
+from controller.fleet.assignment.desired_state import DesiredStates, MaintainedState
 from controller.fleet.assignment.membership import repeat_lost_arrival
 from controller.fleet.assignment.permits import Changes as GroupChanges
 from controller.fleet.assignment.permits import PermitDrafter, find_recheck_ms, is_permit_outdated
@@ -26,6 +26,7 @@ from controller.fleet.assignment.restore_review import (
 from controller.fleet.assignment.tracking import StepProgress, advance_steps
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import get_delivery_key
+from controller.fleet.gate.rules import Gate
 from controller.fleet.revisions.merges import is_merge_due, write_merge
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.state_view import StateView
@@ -53,7 +54,7 @@ from federation.writes.placement import (
     finish_partial_moves,
 )
 from federation.writes.proposal import Proposal
-from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
+from souverix.v1 import command_pb2, connectivity_pb2, drift_pb2, node_pb2
 from tests.simulation.rollouts.model import Policy
 from tests.simulation.rollouts.nodes import Node
 
@@ -326,9 +327,11 @@ class Leader:
         if is_calling and ACTUAL_STATE.read(state, domain, node.subject) != node.report:
             self._submit(node, partial(self._write_report, domain=domain, node=node, report=node.report))
         elif is_calling:
-            maintained = self._desired.maintained_state(domain, node.name, self._now_ms())
+            gate = Gate(state, self._live.groups.find_known_nodes, self._now_ms(), has_links=True)
+            maintained = self._desired.maintained_state(domain, node.name, gate)
+            self._watch_partners(node, maintained)
             delivered, until_ms = maintained.apply, maintained.until_ms
-            if self._desired.is_backlog_held(domain, node.name):
+            if any(wait.reason == drift_pb2.WAIT_REASON_BACKLOG_HOLD for wait in maintained.waits):
                 self._held_nodes[node] = None
             if maintained.group_changes is not None:
                 recheck_ms = self._review_permit(node, maintained.group_changes)
@@ -351,20 +354,24 @@ class Leader:
     def _review_permit(self, node: Node, changes: GroupChanges) -> int | None:
         """Requests or returns a grouped node's permit, and returns when to review it again."""
         domain, now_ms = node.domain, self._now_ms()
-        if is_permit_outdated(self._state, self._live.groups.find_known_nodes, domain, node.name, changes, now_ms):
+        if is_permit_outdated(self._state, domain, node.name, changes, now_ms):
             if not self._live.groups.is_ready:
                 self.snapshot()
             self._submit(node, partial(self._write_permit, domain=domain, node=node))
         return find_recheck_ms(read_permit(self._state, domain, node.name), now_ms)
 
     def _write_permit(self, proposal: Proposal, domain: str, node: Node) -> None:
-        now_ms = self._now_ms()
-        changes = DesiredStates(proposal).maintained_state(domain, node.name, now_ms).group_changes
-        if changes is not None:
-            drafter = PermitDrafter(proposal, self._live.groups.find_nodes)
+        gate = Gate(proposal, self._live.groups.find_nodes, self._now_ms(), has_links=True)
+        maintained = DesiredStates(proposal).maintained_state(domain, node.name, gate)
+        if maintained.group_changes is not None:
             with self._rollouts.groups.admitting(proposal, domain, [node.name]):
-                for blocker in drafter.update(domain, node.name, changes, (), now_ms):
-                    self._permit_waiters.setdefault(blocker, {})[node] = None
+                PermitDrafter(proposal, gate).update(domain, node.name, maintained.group_changes)
+            self._watch_partners(node, maintained)
+
+    def _watch_partners(self, node: Node, maintained: MaintainedState) -> None:
+        for wait in maintained.waits:
+            for blocker in wait.group.blockers if wait.group else ():
+                self._permit_waiters.setdefault(blocker, {})[node] = None
 
     def _send_commands(self, node: Node, *, is_connected: bool) -> None:
         state, domain = self._state, self._replica.controller.domain

@@ -13,6 +13,7 @@ from controller import app
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.record import find_step_in_progress, read_assignment
 from controller.fleet.configuration_drift import compute_configuration_hash
+from controller.fleet.gate.rules import Gate
 from controller.main import main
 from controller.nodelink.reports import COMMIT_INTERVAL_S, REPORTS_PER_COMMIT
 from controller.replica.journal import Journal
@@ -89,7 +90,8 @@ class ScriptedAgents:
     def _apply(
         self, proposal: Proposal, desired_states: DesiredStates, node: str, report: node_pb2.ActualState
     ) -> None:
-        desired = desired_states.maintained_state(self._domain, node, proposal.wall_ms).apply
+        gate = Gate(proposal.state, lambda *_: (), proposal.wall_ms, has_links=True)
+        desired = desired_states.maintained_state(self._domain, node, gate).apply
         target = desired.components[COMPONENT]
         config_hash = compute_configuration_hash(target.document)
         del report.components[1:]

@@ -9,7 +9,6 @@ import pytest
 
 from controller.errors.exceptions import AccessDenied
 from controller.features.rollouts.control import RolloutControl
-from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.rollouts.exceptions import exception_key
 from controller.fleet.state_view import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -18,6 +17,7 @@ from federation.events.identifiers import Key
 from souverix.v1 import command_pb2, domain_pb2, node_pb2, rollout_pb2
 from tests.support.builders.components import app
 from tests.support.fakes.memory_controller import ROOT
+from tests.support.waits import read_maintained_state
 from tests.unit.controller.features.rollouts.rbac_steps import (
     ADMIN,
     ALICE,
@@ -106,7 +106,7 @@ async def test_earlier_override_does_not_bypass_a_later_freeze(controller: Contr
     await override_rollout(controller, ALICE, "just in case")
     await until(lambda: assigned_version(controller, "n1") == "2.0")
     await freeze(controller, "region")
-    kept = DesiredStates(controller.replica.state).maintained_state("zone", "n1", wall_clock_ms())
+    kept = read_maintained_state(controller.replica.state, "zone", "n1", wall_clock_ms())
     [exception] = (await get_rollout(controller)).exceptions
     assert (list(kept.apply.components), kept.until_ms) == ([], exception.expire_time.ToMilliseconds())
     await add_node(controller, "n2")
@@ -120,7 +120,7 @@ async def test_an_exception_covers_only_the_policy_that_it_names(controller: Con
     await start_rollout(controller, ADMIN)
     await override_rollout(controller, ADMIN, "CVE-2026-1")
     await until(lambda: assigned_version(controller, "n1") == "2.0")
-    kept = DesiredStates(controller.replica.state).maintained_state("zone", "n1", wall_clock_ms())
+    kept = read_maintained_state(controller.replica.state, "zone", "n1", wall_clock_ms())
     assert list(kept.apply.components) == ["app"]
 
 

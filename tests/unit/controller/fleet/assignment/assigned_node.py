@@ -6,7 +6,6 @@ from typing import Any
 from google.protobuf.json_format import MessageToDict
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
-from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.membership import move_assigned_node
 from controller.fleet.assignment.record import find_step, write_assignment
 from controller.fleet.assignment.report import compute_spec_digest
@@ -16,6 +15,7 @@ from controller.fleet.assignment.states import StepPhase
 from controller.fleet.assignment.stepping import StartResult, start_step
 from controller.fleet.assignment.tracking import StepProgress, advance_steps
 from controller.fleet.configuration_drift import compute_configuration_hash
+from controller.fleet.gate.changes import propose_step
 from controller.fleet.revisions import decisions
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
 from controller.fleet.rollouts.controls import draft_policy_action
@@ -30,6 +30,7 @@ from souverix.agent.v1 import action_pb2
 from souverix.internal.v1.assignment_pb2 import NodePolicyStatus, NodePolicyStatuses
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.support.fakes.memory_controller import ROOT, root_controller
+from tests.support.waits import build_gate, read_maintained_state
 from tools.lab.policies import write_policy
 
 NODE, USER = "nodes/n1", "user:test"
@@ -174,7 +175,7 @@ class AssignmentHarness:
         self.submit(decide)
 
     def sent(self) -> action_pb2.ResolvedConfig:
-        return DesiredStates(self.root.state).maintained_state(self.domain, "n1", self.root.now_ms).apply
+        return read_maintained_state(self.root.state, self.domain, "n1", self.root.now_ms).apply
 
     def delivered(self) -> dict[str, node_pb2.ComponentSpec]:
         parts = self.sent().components.items()
@@ -193,6 +194,8 @@ class AssignmentHarness:
             is_wave_open=True,
             needs_repair=False,
         )
+        if build_gate(self.root.state, self.root.now_ms).find_waits(node, propose_step(node, name, revision)):
+            return StartResult.NOTHING
         started = start_step(
             node, name, revision, wave=0, is_wave_by_id=True, has_free_slot=has_free_slot, now_ms=self.root.now_ms
         )

@@ -11,6 +11,7 @@ from federation.events.aspects import ARTIFACT, EXISTENCE
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2
 from tests.support.fakes.memory_controller import ROOT
+from tests.support.waits import read_maintained_state
 from tests.unit.controller.fleet.assignment.assigned_node import (
     DOWN,
     USER,
@@ -124,7 +125,7 @@ def test_a_waiting_node_prefetches_only_approved_content(is_covered: bool) -> No
     site.join()
     site.report({"sip": component_spec("0.9")})
     publish_sip_1(site, f"sha256:{'0' * 64}")
-    assert bool(DesiredStates(site.root.state).maintained_state("a", "n1", site.root.now_ms).upcoming) == is_covered
+    assert bool(read_maintained_state(site.root.state, "a", "n1", site.root.now_ms).upcoming) == is_covered
 
 
 def test_a_plan_warns_that_a_rollback_cannot_use_unapproved_content() -> None:

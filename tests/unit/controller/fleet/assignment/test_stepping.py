@@ -2,7 +2,6 @@
 
 import pytest
 
-from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.rules import choose_revision
 from controller.fleet.assignment.states import StepPhase
 from controller.fleet.assignment.stepping import StartResult
@@ -10,6 +9,7 @@ from controller.fleet.state_view import timestamp
 from federation.events.aspects import ACTUAL_STATE, NODE_ASSIGNMENT, SUPPLY_POLICY
 from souverix.internal.v1 import assignment_pb2
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2
+from tests.support.waits import read_maintained_state
 from tests.unit.controller.fleet.assignment.assigned_node import (
     DOWN,
     SOAK_MS,
@@ -218,9 +218,9 @@ def test_an_edit_is_delivered_until_it_is_applied_but_drift_is_not_repaired() ->
 def test_a_started_step_can_use_the_window_until_it_closes() -> None:
     site = site_during_update()
     site.configure(constraints={"maintenance_window": "Sun 02:00-04:00"})
-    desired, closes_ms = DesiredStates(site.root.state), 1_772_337_600_000
-    assert desired.maintained_state("a", "n1", closes_ms - 60_000).apply.components
-    assert not desired.maintained_state("a", "n1", closes_ms).apply.components
+    closes_ms = 1_772_337_600_000
+    assert read_maintained_state(site.root.state, "a", "n1", closes_ms - 60_000).apply.components
+    assert not read_maintained_state(site.root.state, "a", "n1", closes_ms).apply.components
 
 
 def test_an_unverified_version_blocks_the_step() -> None:

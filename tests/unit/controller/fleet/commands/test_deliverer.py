@@ -35,9 +35,11 @@ from controller.fleet.commands.deliverer import (
 )
 from controller.fleet.commands.delivery import CommandAnswer, Delivery, DeliveryState, DeliveryTarget, Semantics
 from controller.fleet.commands.messages import CommandForNodes
+from controller.fleet.gate.case import Wait
 from federation.events.clock import ms_to_hlc
 from souverix.command_lanes import LANE_LIMITS, Lane
-from souverix.v1 import command_pb2
+from souverix.v1 import command_pb2, drift_pb2
+from tests.support.waits import FROZEN, wait_unless
 
 S = DeliveryState
 NOW_MS = 1_700_000_000_000
@@ -126,7 +128,7 @@ def test_mutating_command_waits_until_changes_are_allowed() -> None:
     def may_change(command: CommandForNodes, node: str) -> bool:
         return node in allowed or command.override_domain is not None
 
-    core = TickingDeliverer(TOKEN, None, lambda: 0.5, may_change=may_change)
+    core = TickingDeliverer(TOKEN, None, lambda: 0.5, find_waits=wait_unless(may_change))
     core.step(link_opened("n1", "zone"), NOW_MS)
     assert sent_commands(core.step(command_seen(command(command_id="ping")), NOW_MS)) == [("n1", "ping", 1)]
     apply = command_pb2.Action(apply_desired_state=command_pb2.ApplyDesiredState())
@@ -136,7 +138,7 @@ def test_mutating_command_waits_until_changes_are_allowed() -> None:
     assert states(core.step(command_seen(change), NOW_MS)) == [("n1", S.PENDING, "NODE_MUST_NOT_CHANGE")]
     later_ms = NOW_MS + PERMISSION_RECHECK_MS
     assert "c1" not in [command_id for _, command_id, _ in sent_commands(core.tick(later_ms))]
-    again = TickingDeliverer(TOKEN, None, lambda: 0.5, may_change=lambda command, node: False)
+    again = TickingDeliverer(TOKEN, None, lambda: 0.5, find_waits=lambda *_: [FROZEN])
     again.step(link_opened("n1", "zone"), NOW_MS)
     again.step(command_seen(change), NOW_MS)
     assert states(again.tick(EXPIRE_MS)) == [("n1", S.EXPIRED, "NODE_MUST_NOT_CHANGE")]
@@ -214,53 +216,40 @@ def test_changes_are_sent_one_at_a_time_by_age_and_not_by_arrival() -> None:
     assert sent_ids(core.step(command_answered(S.SUCCEEDED, command_id="c2"), NOW_MS)) == ["c3"]
 
 
-def test_a_window_that_opens_during_a_turn_does_not_reorder_commands() -> None:
-    verdicts = iter([False, True, True])
-    core = TickingDeliverer(TOKEN, None, lambda: 0.5, may_change=lambda command, node: next(verdicts))
-    for number in (1, 2):
-        core.step(numbered(number), NOW_MS)
-    assert sent_ids(core.step(link_opened("n1", "zone"), NOW_MS)) == []
-    assert sent_ids(core.tick(NOW_MS + PERMISSION_RECHECK_MS)) == ["c1"]
-
-
 @pytest.mark.parametrize(("group", "overtaking"), [("", []), ("pair", ["c2"])])
 def test_a_job_overtakes_a_command_only_if_the_group_denies_its_permit(group: str, overtaking: list[str]) -> None:
-    permitted = {"c2"}
+    permitted, group_wait = {"c2"}, Wait(drift_pb2.WAIT_REASON_GROUP, "", group=Mock())
     core = TickingDeliverer(
         TOKEN,
         None,
         lambda: 0.5,
         awaits_permit=lambda command, node: command.command_id not in permitted,
-        find_blocking_group=lambda command, node: group,
+        find_waits=lambda command, node: [group_wait] if group and command.command_id not in permitted else [],
     )
     core.step(numbered(1), NOW_MS)
     core.step(numbered(2, job="jobs/j"), NOW_MS)
     effects = core.step(link_opened("n1", "zone"), NOW_MS)
-    assert (RequestPermit(TARGET) in effects, sent_ids(effects)) == (True, overtaking)
+    assert (RequestPermit(TARGET) in effects, sent_ids(effects)) == (not group, overtaking)
     permitted.add("c1")
     assert sent_ids(core.step(ChangeAllowed(TARGET), NOW_MS)) == ([] if overtaking else ["c1"])
 
 
 def test_a_lost_command_is_not_resent_if_its_job_may_not_continue() -> None:
-    core = TickingDeliverer(TOKEN, None, lambda: 0.5, may_change=lambda command, node: False)
+    core = TickingDeliverer(TOKEN, None, lambda: 0.5, find_waits=lambda *_: [FROZEN])
     core.step(command_seen(replace(command(), action=SCRIPT, job="jobs/j"), n1=dispatched_delivery()), NOW_MS)
     effects = core.step(link_opened("n1", "zone"), NOW_MS + 5_000)
     assert (len(effects), cancels(effects)) == (1, [(CancelCause.NOT_RESENT, False)])
 
 
 def test_only_the_oldest_command_requests_a_permit() -> None:
-    core = TickingDeliverer(
-        TOKEN,
-        None,
-        lambda: 0.5,
-        awaits_permit=lambda command, node: True,
-        find_blocking_group=lambda command, node: "g",
-    )
+    core = TickingDeliverer(TOKEN, None, lambda: 0.5, awaits_permit=lambda command, node: True)
     for number in range(1, 4):
         core.step(numbered(number), NOW_MS)
     effects = core.step(link_opened("n1", "zone"), NOW_MS)
     assert [effect for effect in effects if isinstance(effect, RequestPermit)] == [RequestPermit(TARGET)]
-    assert states(effects) == [("n1", S.PENDING, "NODE_MUST_NOT_CHANGE")] * 3
+    assert states(effects) == [
+        ("n1", S.PENDING, reason) for reason in ("NODE_MUST_NOT_CHANGE", *["WAITS_FOR_EARLIER_COMMANDS"] * 2)
+    ]
 
 
 def test_a_long_queue_costs_a_constant_number_of_checks_and_records_per_command() -> None:
@@ -315,7 +304,7 @@ def test_a_retracted_command_frees_its_lane_and_can_be_issued_again() -> None:
 
 def test_an_older_command_is_still_sent_if_its_turn_came_with_a_retracted_one() -> None:
     is_open = False
-    core = TickingDeliverer(TOKEN, None, lambda: 0.5, may_change=lambda *_: is_open)
+    core = TickingDeliverer(TOKEN, None, lambda: 0.5, find_waits=wait_unless(lambda *_: is_open))
     core.step(link_opened("n1", "zone"), NOW_MS)
     core.step(numbered(1), NOW_MS)
     is_open = True
@@ -336,7 +325,7 @@ def test_a_retracted_change_is_not_announced_to_the_restart_of_a_job() -> None:
 
 def test_an_interrupted_command_is_resent_only_when_it_may_start() -> None:
     is_open, rejection = True, ""
-    core = TickingDeliverer(TOKEN, None, lambda: 0.5, lambda *_: rejection, may_change=lambda *_: is_open)
+    core = TickingDeliverer(TOKEN, None, lambda: 0.5, lambda *_: rejection, find_waits=wait_unless(lambda *_: is_open))
     core.step(link_opened("n1", "zone"), NOW_MS)
     core.step(numbered(1), NOW_MS)
     is_open = False

@@ -34,6 +34,7 @@ from controller.fleet.commands.messages import CommandForNodes
 from federation.events.clock import ms_to_hlc
 from souverix.v1 import command_pb2
 from tests.support.examples import examples
+from tests.support.waits import wait_unless
 
 S = DeliveryState
 NODE = "n1"
@@ -168,7 +169,9 @@ class World:
         self._counter += 1
         self._link = None
         self._frames.clear()
-        self._deliverer = Deliverer(self._counter, self._rewound_ms, lambda: 0.5, may_change=self._may_change)
+        self._deliverer = Deliverer(
+            self._counter, self._rewound_ms, lambda: 0.5, find_waits=wait_unless(self._may_change)
+        )
         for command_id, command in reversed(self.commands.items()):
             delivery = self.log.get(command_id)
             recorded = {NODE: RecordedDelivery(delivery, command_id not in self._restored)} if delivery else {}

@@ -13,6 +13,7 @@ from souverix.internal.v1 import records_pb2
 from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.support.builders.components import APP, app
 from tests.support.fakes.memory_controller import ROOT, MemoryController, root_controller
+from tests.support.waits import read_maintained_state
 from tools.lab.policies import write_policy
 
 #: 2026-03-01, at midnight.
@@ -38,7 +39,7 @@ def policy(controller: MemoryController, name: str, version: str, **configuratio
 
 
 def resolved_config(controller: MemoryController) -> action_pb2.ResolvedConfig:
-    return DesiredStates(controller.state).maintained_state(ROOT, "n1", SUNDAY_MS).apply
+    return read_maintained_state(controller.state, ROOT, "n1", SUNDAY_MS).apply
 
 
 def evaluate(controller: MemoryController, spec: artifact_pb2.ArtifactSpec, state: Any, name: str = "a") -> None:
@@ -120,10 +121,10 @@ def test_drift_is_repaired_only_with_drift_correction() -> None:
     write(root, "nodes/n1", desired_state=node_pb2.DesiredState(components=app("1.4.7")))
     drifted = node_pb2.ComponentState(name=APP, version="1.0", applied_spec_digest=SPEC_DIGEST)
     write(root, "nodes/n1", actual_state=node_pb2.ActualState(components=[drifted]))
-    assert not DesiredStates(root.state).maintained_state(ROOT, "n1", SUNDAY_MS).apply.ByteSize()
+    assert not read_maintained_state(root.state, ROOT, "n1", SUNDAY_MS).apply.ByteSize()
     correct = domain_pb2.DomainSpec(drift_correction=domain_pb2.DRIFT_CORRECTION_CORRECT)
     write(root, f"domains/{ROOT}", domain_spec=correct)
-    kept = DesiredStates(root.state).maintained_state(ROOT, "n1", SUNDAY_MS)
+    kept = read_maintained_state(root.state, ROOT, "n1", SUNDAY_MS)
     assert (kept.apply.components[APP].target_version, kept.until_ms) == ("1.4.7", None)
 
 
@@ -135,12 +136,13 @@ def test_no_desired_state_is_pushed_while_the_window_is_closed() -> None:
     spec = domain_pb2.DomainSpec(drift_correction=correct, constraints=window)
     write(root, f"domains/{ROOT}", domain_spec=spec)
     opens_ms = SUNDAY_MS + 2 * HOUR_MS
-    desired = DesiredStates(root.state)
-    assert desired.maintained_state(ROOT, "n1", SUNDAY_MS) == MaintainedState(action_pb2.ResolvedConfig(), opens_ms)
+    assert read_maintained_state(root.state, ROOT, "n1", SUNDAY_MS) == MaintainedState(
+        action_pb2.ResolvedConfig(), opens_ms
+    )
     last_begin_ms = SUNDAY_MS + 4 * HOUR_MS - DEFAULT_UPDATE_S * 1000
-    kept = desired.maintained_state(ROOT, "n1", opens_ms)
+    kept = read_maintained_state(root.state, ROOT, "n1", opens_ms)
     assert (kept.apply.components[APP].target_version, kept.until_ms) == ("1.4.7", last_begin_ms)
-    assert desired.maintained_state(ROOT, "n1", last_begin_ms + 1000).apply == action_pb2.ResolvedConfig()
+    assert read_maintained_state(root.state, ROOT, "n1", last_begin_ms + 1000).apply == action_pb2.ResolvedConfig()
 
 
 def test_other_components_include_the_content_for_their_versions() -> None:

@@ -5,19 +5,21 @@ from typing import Any
 
 import pytest
 
+from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.desired.change_rules import (
     DEFAULT_UPDATE_S,
     ChangeVerdict,
     ConstraintLevel,
-    check_change_allowed,
     estimate_update_s,
     find_allowed_period,
 )
-from controller.fleet.desired.effective import effective_state
+from controller.fleet.gate.changes import Change, ChangeKind
+from controller.fleet.gate.rules import CONSTRAINT_RECHECK_MS
 from controller.fleet.state_view import timestamp
 from federation.events.codec import ASPECTS
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
 from tests.support.fakes.memory_controller import ROOT, MemoryController, root_controller
+from tests.support.waits import build_gate
 
 LIVE = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
 MINUTE_MS = 60_000
@@ -72,8 +74,9 @@ def write(controller: MemoryController, subject: str, **aspects: Any) -> None:
 
 
 def change_verdict(controller: MemoryController, now: str) -> ChangeVerdict:
-    effective = effective_state(controller.state, ROOT, "nodes/n1")
-    return check_change_allowed(controller.state, ROOT, "nodes/n1", effective, ms(now))
+    node = Assignments(controller.state, ROOT).read_node("nodes/n1")
+    waits, recheck_ms = build_gate(controller.state, ms(now)).judge(node, Change(ChangeKind.EDIT, ()))
+    return ChangeVerdict(tuple(wait.message for wait in waits), recheck_ms)
 
 
 def test_a_node_and_its_domain_must_both_allow_a_change() -> None:
@@ -88,13 +91,13 @@ def test_a_node_and_its_domain_must_both_allow_a_change() -> None:
         "nodes/n1 allows changes only during 03:00-05:00",
     )
     assert change_verdict(root, "01T00:00") == ChangeVerdict(closed, ms("01T03:00"))
-    assert change_verdict(root, "01T03:00") == ChangeVerdict((), ms("01T03:50"))
+    assert change_verdict(root, "01T03:00") == ChangeVerdict((), ms("01T03:50") + 1)
     late = ("an update takes about 10 minutes and would not finish within the allowed period",)
     assert change_verdict(root, "01T03:55") == ChangeVerdict(late, ms("08T03:00"))
     low = node_pb2.ActualState(runtime=node_pb2.RuntimeState(battery_pct=20))
     write(root, "nodes/n1", actual_state=low, link_state=connectivity_pb2.LinkState())
     unmet = ("the battery is at 20%, but a change requires 50%", "the node is not LIVE")
-    assert change_verdict(root, "01T03:00") == ChangeVerdict(unmet, None)
+    assert change_verdict(root, "01T03:00") == ChangeVerdict(unmet, ms("01T03:00") + CONSTRAINT_RECHECK_MS)
 
 
 def test_typical_duration_is_based_on_successful_updates() -> None:

@@ -3,12 +3,12 @@
 import pytest
 
 from controller.fleet.state_view import timestamp
-from controller.fleet.twin.drift_delays import explain_delays
 from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, NODE_ASSIGNMENT
 from souverix.formatting import enum_field_name
 from souverix.v1 import drift_pb2
 from tests.support.builders.components import running_app
 from tests.support.fakes.memory_controller import ROOT, MemoryController
+from tests.support.waits import list_delays
 from tests.unit.controller.fleet.twin.drift_steps import (
     ZONE,
     compute_drift,
@@ -35,7 +35,7 @@ def tree() -> MemoryController:
 
 
 def delays(tree: MemoryController) -> list[tuple[str, list[str]]]:
-    return [(enum_field_name(delay, "reason"), [*delay.fields]) for delay in explain_delays(compute_drift(tree))]
+    return [(enum_field_name(delay, "reason"), [*delay.fields]) for delay in list_delays(compute_drift(tree))]
 
 
 def test_difference_adds_to_the_score_once_assigned(tree: MemoryController) -> None:
@@ -48,7 +48,7 @@ def test_difference_adds_to_the_score_once_assigned(tree: MemoryController) -> N
     )
     assert delays(tree) == [("ROLLOUT", [VERSION])]
 
-    (delay,) = explain_delays(compute_drift(tree))
+    (delay,) = list_delays(compute_drift(tree))
     write_record(tree, NODE_ASSIGNMENT, NODE_ASSIGNMENT.message(pins={delay.policy: delay.revision}))
     assert (compute_drift(tree).score, delays(tree)) == (5, [])
 
@@ -66,7 +66,7 @@ def test_each_difference_has_the_reason_of_its_own_policy(tree: MemoryController
     put_policy(tree, ZONE, "port", {"port": 2}, strategy={})
     stop_rollout(tree, abort=reason == "ABORTED", domain=domain)
     assert delays(tree) == [(reason, [VERSION]), ("ROLLOUT", [PORT])]
-    assert "n9" not in str(explain_delays(compute_drift(tree)))
+    assert "n9" not in str(list_delays(compute_drift(tree)))
 
 
 def test_a_withdrawn_key_waits_for_the_policy_that_withdraws_it(tree: MemoryController) -> None:
@@ -81,7 +81,7 @@ def test_a_freeze_is_the_reason_until_it_ends(tree: MemoryController) -> None:
     freeze = {"reason": "election", "end_time": timestamp(tree.now_ms + 1000)}
     write_record(tree, DOMAIN_SPEC, DOMAIN_SPEC.message(freezes=[freeze]), f"domains/{ZONE}")
     assert delays(tree) == [("BLOCKED", [VERSION])]
-    assert "election" in explain_delays(compute_drift(tree))[0].message
+    assert "election" in list_delays(compute_drift(tree))[0].message
     tree.now_ms += 1000
     assert delays(tree) == [("ROLLOUT", [VERSION])]
 

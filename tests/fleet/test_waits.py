@@ -1,0 +1,96 @@
+"""Every view gives the reason for which a change really waits."""
+
+import re
+
+import pytest
+
+from souverix.v1.drift_pb2 import DELAY_REASON_HELD
+from tests.fleet.sites import Sites
+from tests.fleet.test_backlog_holds import disconnect, small_batches, sync_until_withdrawal  # noqa: F401
+
+STRATEGY = {"maxUnavailable": 2, "soakTime": "10s"}
+
+
+def add_pair(sites: Sites) -> None:
+    sites.ctl("set domain global --redundancy-label pair --yes")
+    sites.add_node("n1", pair="oslo")
+    sites.add_node("n2", pair="oslo")
+
+
+def take_partner_out_of_service(sites: Sites) -> None:
+    sites.ctl("set lifecycle n2 enter-maintenance --duration 4h --reason 'replace fan'")
+
+
+def test_rollout_status_does_not_blame_a_freeze_that_an_exception_has_lifted(sites: Sites) -> None:
+    add_pair(sites)
+    sites.start(STRATEGY)
+    sites.ctl("set domain global --freeze '2020-01-01/2099-01-01 audit' --yes")
+    sites.ctl("rollout override global/sip --ttl 1h --reason 'urgent fix'")
+    take_partner_out_of_service(sites)
+    sites.push("2.0", STRATEGY)
+    sites.wait(40)
+
+    status = sites.ctl("rollout status global/sip", code=None).out
+
+    assert "redundancy group" in status, "set-up failed: the node does not wait for its partner"
+    assert "frozen" not in status
+
+
+def test_a_dry_run_does_not_call_a_node_ready_whose_restart_would_wait_for_its_partner(sites: Sites) -> None:
+    add_pair(sites)
+    take_partner_out_of_service(sites)
+    sites.wait(10)
+
+    (forecast,) = sites.ctl("command restart n1 --component sip --dry-run -o json").json["forecasts"]
+
+    assert not forecast.get("readyCount")
+
+
+def test_a_node_whose_rollout_step_an_incomplete_backlog_holds_is_shown_as_held(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The zone owns the policy and has two free slots."""
+    root, zone = sites.fleet.root, sites.fleet.add_controller("zone")
+    node = sites.add_node("n1", zone)
+    sites.start(STRATEGY, "zone/sip")
+    disconnect(sites, zone)
+    root.ctl("set policy zone/sip --version sip=2.0 --yes")
+    root.ctl("rollout pause zone/sip --reason mistake")
+    sync_until_withdrawal(sites, zone, monkeypatch)
+    sites.wait(60)
+    assert zone.attention("BACKLOG_HELD"), "set-up failed: nothing is held"
+    assert node.version == "1.0"
+
+    delays = zone.node("n1").drift.delays
+
+    assert DELAY_REASON_HELD in [delay.reason for delay in delays], [delay.message for delay in delays]
+
+
+def explanation(sites: Sites, node: str) -> str:
+    return sites.ctl(f"get drift {node}").out
+
+
+def test_offline_node(sites: Sites) -> None:
+    daemon = sites.add_node("n1")
+    sites.ctl("create policy global/sip --config sip:ttl=1 --yes")
+    sites.wait(40)
+    daemon.host.stop()
+    sites.wait(60)
+    sites.ctl("set policy global/sip --config sip:ttl=2 --yes")
+    sites.wait(20)
+    text = explanation(sites, "n1")
+    assert "configuration.ttl" in text
+    assert re.search(r"(?i)offline|connect", text), text
+
+
+def test_member_of_a_pair_that_is_itself_in_maintenance(sites: Sites) -> None:
+    sites.add_pair("sbc")
+    sites.ctl("set domain global --redundancy-label pair --yes")
+    sites.ctl("create policy global/sip --config sip:ttl=1 --yes")
+    sites.wait(120)
+    sites.ctl("set lifecycle sbc-b enter-maintenance --duration 1h --reason fan")
+    sites.ctl("set policy global/sip --config sip:ttl=2 --yes")
+    sites.wait(20)
+    text = explanation(sites, "sbc-b")
+    assert "configuration.ttl" in text
+    assert re.search(r"(?i)maintenance|(not in|out of) service", text), text
