@@ -121,6 +121,7 @@ nav:
       - reference/log-lines.md
       - reference/metrics.md
       - reference/state-machines.md
+      - reference/waits.md
       - reference/attention-kinds.md
       - reference/generated.md
   - Design:

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from souverix.v1.drift_pb2 import DELAY_REASON_HELD
-from tests.fleet.sites import Sites
+from tests.fleet.sites import Sites, Strategy, format_window
 from tests.fleet.test_backlog_holds import disconnect, small_batches, sync_until_withdrawal  # noqa: F401
 
 STRATEGY = {"maxUnavailable": 2, "soakTime": "10s"}
@@ -94,3 +94,35 @@ def test_member_of_a_pair_that_is_itself_in_maintenance(sites: Sites) -> None:
     text = explanation(sites, "sbc-b")
     assert "configuration.ttl" in text
     assert re.search(r"(?i)maintenance|(not in|out of) service", text), text
+
+
+@pytest.mark.parametrize("strategy", [STRATEGY, None], ids=["rollout", "edit"])
+@pytest.mark.parametrize(
+    ("reason", "command"),
+    [
+        ("FREEZE", "set domain global --freeze '2020-01-01/2099-01-01 audit' --yes"),
+        ("WINDOW", "set domain global --yes --maintenance-window WINDOW"),
+        ("OBSERVE_ONLY", "set domain global --observe-only --yes"),
+        ("MAINTENANCE", "set lifecycle n1 enter-maintenance --duration 4h --reason fan"),
+        ("QUARANTINE", "set lifecycle n1 quarantine --reason seal --exit-condition inspected"),
+        ("GROUP", "set lifecycle n2 enter-maintenance --duration 4h --reason fan"),
+    ],
+)
+def test_one_command_says_why_a_node_waits_and_its_remedy_works(
+    sites: Sites, reason: str, command: str, strategy: Strategy | None
+) -> None:
+    sites.ctl("set domain global --redundancy-label pair --yes")
+    node = sites.add_node("n1", pair="oslo")
+    sites.add_node("n2", pair="oslo" if reason == "GROUP" else "bergen")
+    sites.ctl(command.replace("WINDOW", format_window(120, 180)))
+    sites.push("2.0", strategy)
+    sites.wait(20)
+
+    summary = sites.ctl("describe node n1 --summary").out
+
+    assert re.findall(r"^waiting: +(\w+)", summary, re.MULTILINE) == [reason]
+    assert ("set by user:" in summary) == (reason != "GROUP")
+    assert node.version == "1.0"
+    (remedy,) = re.findall(r"to proceed: +souverixctl (.*)", summary)
+    sites.ctl(remedy)
+    sites.wait_until(lambda: node.version == "2.0", timeout_s=120)

@@ -4,7 +4,18 @@ import re
 import shutil
 from pathlib import Path
 
-from tools.docs import api, attention_kinds, commands, errors, log_lines, metrics, node_fields, settings, state_machines
+from tools.docs import (
+    api,
+    attention_kinds,
+    commands,
+    errors,
+    log_lines,
+    metrics,
+    node_fields,
+    settings,
+    state_machines,
+    waits,
+)
 from tools.docs.sources import DOCS
 
 _REFERENCE_LINK = re.compile(r'generated\.md#[\w-]+ "([^"]+)"\)')
@@ -26,6 +37,7 @@ def reference_pages() -> dict[str, str]:
         "node-fields.md": node_fields.page(),
         "settings.md": settings.page(),
         "state-machines.md": state_machines.page(state_machines.machines()),
+        "waits.md": waits.page(),
     }
     return {f"reference/{name}": text for name, text in pages.items()}
 

@@ -262,7 +262,7 @@ def _interrupts(node: AssignedNode, step: Step, attempt: str, now_ms: int) -> bo
     """
     if not step.interrupts_soak:
         return False
-    source, revision_id = _parse_attempt(attempt)
+    source, revision_id = parse_attempt(attempt)
     if source != step.source or node.assignments.revision(source, revision_id) is None:
         return True
     return may_interrupt(node.state_view, node.assignments.histories[source], revision_id, step.revision, now_ms)
@@ -274,7 +274,7 @@ def _cannot_wait(node: AssignedNode, soak: Soak, now_ms: int) -> bool:
     spec = node.rendered.components.get(name)
     if spec is not None and spec.updater in REMOVALS:
         return True
-    source, revision_id = _parse_attempt(soak.attempt)
+    source, revision_id = parse_attempt(soak.attempt)
     revision = assignments.revision(source, revision_id)
     if (revision is not None and revision.is_aborted) or _predates_void(state_view, node.domain, revision, now_ms):
         return True
@@ -320,7 +320,7 @@ def _predates_void(state_view: StateView, domain: str, revision: Revision | None
     )
 
 
-def _parse_attempt(attempt: str) -> tuple[str, str]:
+def parse_attempt(attempt: str) -> tuple[str, str]:
     """Returns the policy and the revision ID in a step's ID. The ID is untrusted, so they may not exist."""
     source, _, revision_id = attempt.rpartition("/")[0].rpartition("/")
     return source, revision_id

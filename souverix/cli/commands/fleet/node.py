@@ -279,6 +279,18 @@ def _show_summary(session: Session, node: node_pb2.Node) -> None:
     for topic, cells in cells_by_topic.items():
         if cells:
             session.output.line(f"{topic}:".ljust(width), *([value for value in cells if value] or ["unknown"]))
+    for wait in node.waits:
+        session.output.line("waiting:".ljust(width), enum_cell(wait, "reason"), _describe_wait(wait))
+        if wait.remedy:
+            session.output.line("  to proceed:".ljust(width), wait.remedy)
+
+
+def _describe_wait(wait: drift_pb2.NodeWait) -> str:
+    """Says which change waits, why, who has caused that, and until when."""
+    change = " ".join(filter(None, (options.short_name(wait.source), wait.revision))) or ", ".join(wait.components)
+    details = [f"set by {wait.principal}"] if wait.principal else []
+    details += [f"until {format_time(wait.end_time)}"] if wait.HasField("end_time") else []
+    return f"{change}: {wait.message}" + (f" ({', '.join(details)})" if details else "")
 
 
 def _explain_phase(lifecycle: lifecycle_pb2.LifecycleState) -> str:

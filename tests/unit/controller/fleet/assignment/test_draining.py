@@ -102,3 +102,20 @@ def test_a_withdrawal_does_not_deliver_the_superseded_update_that_it_restores() 
 
     site.follow(REACTION_MS)
     assert (dict(site.node.effective.desired.components), site.state()) == (V1, None)
+
+
+def test_a_withdrawal_does_not_undo_a_replaced_update_that_had_started_after_all() -> None:
+    site = site_during_update()
+    attempt = site.sent().terms.attempt
+    site.edit(V3)
+    site.follow()
+    site.step()
+    site.report(V2)
+    actual = site.node.report.actual
+    actual.components[0].updates.add(attempt=attempt, state="UPDATE_STATE_SUCCEEDED")
+    site.write_report(actual)
+
+    supersede(site, "PAUSE")
+    site.follow(REACTION_MS)
+
+    assert (dict(site.node.effective.desired.components), site.state()) == (V2, None)
