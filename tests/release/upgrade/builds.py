@@ -82,7 +82,6 @@ _NEXT_RELEASE = (
     # The event type.
     Edit(_POLICY_PROTO, "package souverix.v1;", "message PolicyNote { string text = 1; }"),
     Edit(_POLICY_PROTO, "message Policy {", f"string note = {NOTE_FIELD} [(google.api.field_behavior) = OUTPUT_ONLY];"),
-    Edit(_EVENT_PROTO, "package souverix.internal.v1;", 'import "souverix/v1/options.proto";'),
     Edit(_EVENT_PROTO, "oneof body {", _NOTE_EVENT),
     Edit(POLICY_API, "from typing import Any\n", "from federation.events.aspects import POLICY_NOTE\n"),
     Edit(POLICY_API, "    kind = POLICY\n", _NOTE_METHODS),
