@@ -313,7 +313,7 @@ def test_the_status_names_the_superseded_revision_of_a_node_that_waits_for_its_w
     sites.wait(5)
 
     status = sites.ctl("rollout status global/sip").out
-    assert re.search(r"n1 .* READY +waiting for its wave; the node is still assigned revision 2-", status)
+    assert re.search(r"n1 .* READY +wave . has not started; the node is still assigned revision 2-", status)
 
 
 def test_an_edit_does_not_withdraw_an_undo_that_a_hook_postpones(sites: Sites) -> None:

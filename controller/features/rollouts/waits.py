@@ -49,7 +49,7 @@ def explain_turn(rollout: Rollout, selection: RolloutSelection, index: int) -> W
     if rollout.is_withheld:
         return Wait(drift_pb2.WAIT_REASON_WAVE, "the job has not passed all waves upstream")
     if not node_class.may_step:
-        return Wait(drift_pb2.WAIT_REASON_WAVE, "waiting for its wave")
+        return Wait(drift_pb2.WAIT_REASON_WAVE, f"wave {selection.waves[index] + 1} has not started")
     if selection.awaits_earlier_wave()[index]:
         message = f"waiting for wave {selection.open_wave_count} in {rollout.domain_rollout.domain}"
         return Wait(drift_pb2.WAIT_REASON_WAVE, message)

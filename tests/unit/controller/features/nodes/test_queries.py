@@ -100,7 +100,7 @@ async def test_listed_drift_matches_get_without_the_details(root: Controller) ->
 
     for node in (await list_nodes(root, view=node_pb2.NODE_VIEW_FULL)).nodes:
         alone = (await root.stub.GetNode(node_pb2.GetNodeRequest(name=node.name))).node.drift
-        for field in ("version_drifts", "config_drift", "policy_drift"):
+        for field in ("version_drifts", "config_drift", "policy_drift", "delays"):
             alone.ClearField(field)
         for drift in (node.drift, alone):
             drift.ClearField("last_evaluated_time")

@@ -142,7 +142,7 @@ async def test_explanation_reports_why_ready_nodes_are_waiting(controller: Contr
     await start_rollout(controller, waves=[{"node_filter": "id = c*"}], max_unavailable=1)
     await until(lambda: nodes_assigned_version(controller))
     await controller.clock.advance(seconds=2)
-    assert await reasons() == ["waiting for a slot in the budget", "waiting for its wave"]
+    assert await reasons() == ["waiting for a slot in the budget", "wave 2 has not started"]
     await control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_PAUSE)
     await wait_for_rollout_state(controller, PAUSED)
     assert await reasons() == ["the rollout is paused"] * 2

@@ -219,6 +219,10 @@ def test_a_started_step_can_use_the_window_until_it_closes() -> None:
     site = site_during_update()
     site.configure(constraints={"maintenance_window": "Sun 02:00-04:00"})
     closes_ms = 1_772_337_600_000
+    assert not read_maintained_state(site.root.state, "a", "n1", closes_ms - 60_000).apply.components
+    actual = site.node.report.actual
+    actual.components[0].updates.add(attempt=site.node.record.steps[0].id, state="UPDATE_STATE_APPLYING")
+    site.write_report(actual)
     assert read_maintained_state(site.root.state, "a", "n1", closes_ms - 60_000).apply.components
     assert not read_maintained_state(site.root.state, "a", "n1", closes_ms).apply.components
 

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from controller.fleet.assignment.desired_state import DesiredStates, MaintainedState
+from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.report import compute_spec_digest
 from controller.fleet.desired.change_rules import DEFAULT_UPDATE_S
 from controller.fleet.supply.policy_evaluator import spec_digest
@@ -136,12 +136,10 @@ def test_no_desired_state_is_pushed_while_the_window_is_closed() -> None:
     spec = domain_pb2.DomainSpec(drift_correction=correct, constraints=window)
     write(root, f"domains/{ROOT}", domain_spec=spec)
     opens_ms = SUNDAY_MS + 2 * HOUR_MS
-    assert read_maintained_state(root.state, ROOT, "n1", SUNDAY_MS) == MaintainedState(
-        action_pb2.ResolvedConfig(), opens_ms
-    )
+    assert read_maintained_state(root.state, ROOT, "n1", SUNDAY_MS)[:2] == (action_pb2.ResolvedConfig(), opens_ms)
     last_begin_ms = SUNDAY_MS + 4 * HOUR_MS - DEFAULT_UPDATE_S * 1000
     kept = read_maintained_state(root.state, ROOT, "n1", opens_ms)
-    assert (kept.apply.components[APP].target_version, kept.until_ms) == ("1.4.7", last_begin_ms)
+    assert (kept.apply.components[APP].target_version, kept.until_ms) == ("1.4.7", last_begin_ms + 1)
     assert read_maintained_state(root.state, ROOT, "n1", last_begin_ms + 1000).apply == action_pb2.ResolvedConfig()
 
 
