@@ -13,7 +13,7 @@ from controller.fleet.desired.change_rules import (
     find_allowed_period,
     get_inherited_freezes,
 )
-from controller.fleet.gate.changes import Change, ChangeKind, Stage
+from controller.fleet.gate.changes import PINS, Change, ChangeKind, Stage
 from controller.fleet.lifecycle.stages import LifecycleStage, get_lifecycle_stage
 from controller.fleet.revisions.revision import Revision
 from controller.fleet.rollouts.exceptions import Restrictions, get_restrictions
@@ -100,7 +100,7 @@ class Case:
             ChangeKind.EMERGENCY,
             ChangeKind.DECOMMISSIONING,
         )
-        if is_urgent or self.change.stage is Stage.STARTED or self.change.kind is ChangeKind.PIN:
+        if is_urgent or self.change.stage is Stage.STARTED or self.change.kind in PINS:
             return 1
         return estimate_update_s(self.node.report.actual) * 1000
 

@@ -2,7 +2,7 @@
 
 import enum
 from collections.abc import Iterable, Iterator
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.assignment.differences import is_still_assigned
@@ -21,6 +21,7 @@ class ChangeKind(enum.Enum):
     STEP = "A rollout updates the node to a revision."
     PIN = "A rollout assigns a revision that changes nothing on the node."
     ROLLBACK = "The node returns from an aborted revision, whose update had finished."
+    ROLLBACK_PIN = "Such a return that changes nothing on the node."
     URGENT_ROLLBACK = "The node returns from an aborted revision, and still counts as unavailable because of it."
     EDIT = "The node gets its spec outside a rollout: an edit, an override, its first spec, or a drift correction."
     JOB = "A job runs its command on the node."
@@ -29,6 +30,11 @@ class ChangeKind(enum.Enum):
     EMERGENCY = "Such a command with `--override-constraints`."
     DECOMMISSIONING = "The command that completes a decommissioning step."
     READ = "A command that changes nothing."
+
+
+#: The changes that only assign a revision, and those that return a node from an aborted one.
+PINS: Final = frozenset({ChangeKind.PIN, ChangeKind.ROLLBACK_PIN})
+ROLLBACKS: Final = frozenset({ChangeKind.ROLLBACK, ChangeKind.ROLLBACK_PIN, ChangeKind.URGENT_ROLLBACK})
 
 
 class Stage(enum.IntEnum):
@@ -63,12 +69,12 @@ def propose_step(node: AssignedNode, policy: str, revision: str) -> Change:
     last_step = find_step(node.record, policy) or Step()
     names = tuple(component.name for component in node.find_components_to_update(policy, revision))
     has_slot = last_step.state in UNAVAILABLE
-    if not (names or has_slot):
-        kind = ChangeKind.PIN
-    elif is_rollback(node, policy, node.pinned_revision(policy), revision, last_step.previous_revision):
-        kind = ChangeKind.URGENT_ROLLBACK if has_slot else ChangeKind.ROLLBACK
+    if not is_rollback(node, policy, node.pinned_revision(policy), revision, last_step.previous_revision):
+        kind = ChangeKind.STEP if names or has_slot else ChangeKind.PIN
+    elif has_slot:
+        kind = ChangeKind.URGENT_ROLLBACK
     else:
-        kind = ChangeKind.STEP
+        kind = ChangeKind.ROLLBACK if names else ChangeKind.ROLLBACK_PIN
     return Change(kind, names, source=policy, revision=revision)
 
 

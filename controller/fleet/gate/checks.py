@@ -30,7 +30,7 @@ from controller.fleet.desired.change_rules import (
     list_active_freezes,
 )
 from controller.fleet.gate.case import Case, Wait
-from controller.fleet.gate.changes import ChangeKind, Stage
+from controller.fleet.gate.changes import ROLLBACKS, ChangeKind, Stage
 from controller.fleet.lifecycle.stages import ISOLATED, MAINTENANCE, LifecycleStage
 from controller.fleet.revisions.decisions import DecisionLog
 from controller.fleet.revisions.holds import is_manual
@@ -327,7 +327,7 @@ def check_backlog_hold(case: Case) -> Iterator[Wait]:
 
 
 def _is_rollout_held(case: Case) -> bool:
-    node, is_rollback = case.node, case.change.kind in (ChangeKind.ROLLBACK, ChangeKind.URGENT_ROLLBACK)
+    node, is_rollback = case.node, case.change.kind in ROLLBACKS
     holds = node.assignments.find_step_holds(case.change.source, is_rollback=is_rollback)
     return holds_node(node.state_view, node.domain, node.subject, holds)
 

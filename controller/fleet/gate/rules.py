@@ -9,7 +9,7 @@ from controller.fleet.assignment.redundancy_groups import FindLabelledNodes, Gro
 from controller.fleet.desired.change_rules import NEVER_MS
 from controller.fleet.gate import checks
 from controller.fleet.gate.case import Case, Wait
-from controller.fleet.gate.changes import Change, ChangeKind, Stage
+from controller.fleet.gate.changes import PINS, ROLLBACKS, Change, ChangeKind, Stage
 from controller.fleet.revisions.history import REVISION_ASPECTS
 from controller.fleet.state_view import StateView
 from federation.events import aspects
@@ -46,7 +46,7 @@ class Rule(NamedTuple):
 
 _K: Final = ChangeKind
 _ALL: Final = frozenset(ChangeKind)
-_POLICY_STEPS: Final = frozenset({_K.STEP, _K.PIN, _K.ROLLBACK, _K.URGENT_ROLLBACK})
+_POLICY_STEPS: Final = ROLLBACKS | {_K.STEP, _K.PIN}
 #: The changes that no user has requested for this node in particular.
 _AUTOMATIC: Final = frozenset({_K.STEP, _K.ROLLBACK, _K.EDIT, _K.JOB})
 _ORDINARY: Final = _AUTOMATIC | {_K.REPAIR, _K.COMMAND}
@@ -163,7 +163,7 @@ RULES: Final[dict[drift_pb2.WaitReason, Rule]] = {
     ),
     drift_pb2.WAIT_REASON_OBSERVE_ONLY: Rule(
         checks.check_observe_only,
-        _ORDINARY | {_K.PIN, _K.EMERGENCY, _K.DECOMMISSIONING},
+        _ORDINARY | PINS | {_K.EMERGENCY, _K.DECOMMISSIONING},
         Stage.STARTED,
         StepEffect.WITHDRAWS,
         "One of the node's domains is observe-only.",
@@ -172,7 +172,7 @@ RULES: Final[dict[drift_pb2.WaitReason, Rule]] = {
     ),
     drift_pb2.WAIT_REASON_FREEZE: Rule(
         checks.check_freezes,
-        _ORDINARY | {_K.PIN, _K.EMERGENCY, _K.DECOMMISSIONING},
+        _ORDINARY | PINS | {_K.EMERGENCY, _K.DECOMMISSIONING},
         Stage.STARTED,
         StepEffect.WITHDRAWS,
         "One of the node's domains is frozen.",
@@ -211,7 +211,7 @@ RULES: Final[dict[drift_pb2.WaitReason, Rule]] = {
     ),
     drift_pb2.WAIT_REASON_OFFLINE: Rule(
         checks.check_offline,
-        _ALL - {_K.PIN, _K.URGENT_ROLLBACK},
+        _ALL - PINS - {_K.URGENT_ROLLBACK},
         Stage.RECORDED,
         StepEffect.NONE,
         "The node is not connected, or has never reported.",
@@ -230,7 +230,7 @@ RULES: Final[dict[drift_pb2.WaitReason, Rule]] = {
     ),
     drift_pb2.WAIT_REASON_SOAK: Rule(
         checks.check_soak,
-        (_POLICY_STEPS - {_K.PIN}) | {_K.EDIT},
+        (_POLICY_STEPS - PINS) | {_K.EDIT},
         Stage.STARTED,
         StepEffect.POSTPONES,
         "The component is soaking an earlier update.",
@@ -260,7 +260,7 @@ RULES: Final[dict[drift_pb2.WaitReason, Rule]] = {
     ),
     drift_pb2.WAIT_REASON_WITHDRAWAL: Rule(
         checks.check_withdrawal,
-        (_POLICY_STEPS - {_K.PIN}) | {_K.JOB},
+        (_POLICY_STEPS - PINS) | {_K.JOB},
         Stage.RECORDED,
         StepEffect.NONE,
         "The step is being withdrawn for one of the other reasons.",

@@ -7,7 +7,7 @@ import pytest
 
 from controller.fleet.assignment.evidence import REACTION_MS
 from controller.fleet.commands.messages import command_from_record
-from controller.fleet.gate.changes import Change, ChangeKind, Stage
+from controller.fleet.gate.changes import ROLLBACKS, Change, ChangeKind, Stage
 from controller.fleet.gate.rules import RULES, Gate
 from controller.fleet.revisions import decisions
 from controller.fleet.rollouts.jobs import read_job
@@ -35,29 +35,29 @@ JOB = "domains/a/jobs/reindex"
 
 #: The kinds of change that each reason stops, in the order of `ChangeKind`.
 MATRIX = """
-             step pin rollback urgent edit job repair command emergency decommissioning read
-ASSIGNMENT    x    x     x       x     x    x    .       .        .            .          .
-APPROVAL      x    x     .       .     .    x    .       .        .            .          .
-ABORT         x    x     .       .     .    x    .       .        .            .          .
-PAUSE         x    x     .       .     .    x    .       .        .            .          .
-REPLACEMENT   x    .     .       .     .    x    .       .        .            .          .
-RELEASE       x    x     .       .     .    .    .       .        .            .          .
-RESTORE_HOLD  x    x     x       x     x    .    .       .        .            .          .
-BACKLOG_HOLD  x    x     x       x     x    x    x       x        x            x          x
-GUARD         x    x     x       x     x    .    .       .        .            .          .
-QUARANTINE    x    .     x       .     x    x    x       x        x            .          .
-MAINTENANCE   x    .     x       .     x    x    x       .        .            .          .
-OBSERVE_ONLY  x    x     x       .     x    x    x       x        x            x          .
-FREEZE        x    x     x       .     x    x    x       x        x            x          .
-WINDOW        x    .     x       .     x    x    x       x        .            .          .
-CONSTRAINT    x    .     x       .     x    x    x       x        .            .          .
-VERSION_SKEW  x    x     .       .     x    x    x       x        .            .          .
-OFFLINE       x    .     x       .     x    x    x       x        x            x          x
-OTHER_UPDATE  x    x     x       x     .    x    .       .        .            .          .
-SOAK          x    .     x       x     x    .    .       .        .            .          .
-FAILURE       .    .     .       .     x    .    .       .        .            .          .
-GROUP         x    .     x       x     x    x    x       x        x            .          .
-WITHDRAWAL    x    .     x       x     .    x    .       .        .            .          .
+             step pin rollback its-pin urgent edit job repair command emergency decommissioning read
+ASSIGNMENT    x    x     x       x       x     x    x    .       .        .            .          .
+APPROVAL      x    x     .       .       .     .    x    .       .        .            .          .
+ABORT         x    x     .       .       .     .    x    .       .        .            .          .
+PAUSE         x    x     .       .       .     .    x    .       .        .            .          .
+REPLACEMENT   x    .     .       .       .     .    x    .       .        .            .          .
+RELEASE       x    x     .       .       .     .    .    .       .        .            .          .
+RESTORE_HOLD  x    x     x       x       x     x    .    .       .        .            .          .
+BACKLOG_HOLD  x    x     x       x       x     x    x    x       x        x            x          x
+GUARD         x    x     x       x       x     x    .    .       .        .            .          .
+QUARANTINE    x    .     x       .       .     x    x    x       x        x            .          .
+MAINTENANCE   x    .     x       .       .     x    x    x       .        .            .          .
+OBSERVE_ONLY  x    x     x       x       .     x    x    x       x        x            x          .
+FREEZE        x    x     x       x       .     x    x    x       x        x            x          .
+WINDOW        x    .     x       .       .     x    x    x       x        .            .          .
+CONSTRAINT    x    .     x       .       .     x    x    x       x        .            .          .
+VERSION_SKEW  x    x     .       .       .     x    x    x       x        .            .          .
+OFFLINE       x    .     x       .       .     x    x    x       x        x            x          x
+OTHER_UPDATE  x    x     x       x       x     .    x    .       .        .            .          .
+SOAK          x    .     x       .       x     x    .    .       .        .            .          .
+FAILURE       .    .     .       .       .     x    .    .       .        .            .          .
+GROUP         x    .     x       .       x     x    x    x       x        x            .          .
+WITHDRAWAL    x    .     x       .       x     .    x    .       .        .            .          .
 """
 CELLS = {name: cells for name, *cells in map(str.split, MATRIX.strip().splitlines()[1:])}
 
@@ -84,7 +84,7 @@ class Situation:
         step = site.node.record.steps[-1] if change.stage is Stage.RECORDED else None
         if kind is ChangeKind.JOB:
             change = change._replace(source=JOB, job=read_job(state, JOB, "a"), step=step)
-        elif kind.name in ("STEP", "PIN", "ROLLBACK", "URGENT_ROLLBACK"):
+        elif kind in (ChangeKind.STEP, ChangeKind.PIN, *ROLLBACKS):
             change = change._replace(source=name_of("base"), revision=self.revision, step=step)
         elif kind is not ChangeKind.EDIT:
             change = change._replace(command=command_from_record("a", self.command, 0))
@@ -97,7 +97,8 @@ class Situation:
     def _stop(self, *, abort: bool) -> None:
         self.site.control("ABORT" if abort else "PAUSE")
         root = self.site.root
-        job = read_job(root.state, JOB)
+        if (job := read_job(root.state, JOB)) is None:
+            return
         key, body = decisions.draft_stop(
             root.state, job.rollout, "a", cause="test", reason="", abort=abort, principal=USER, now_ms=root.now_ms
         )
