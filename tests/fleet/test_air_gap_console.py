@@ -21,7 +21,7 @@ from souverix.console.bundles.transfers import IDLE_TTL_S, MAX_TRANSFERS
 from souverix.console.routes import create_app
 from souverix.trust.documents import sha256_digest
 from tests.fleet.fleet import Controller, Fleet
-from tests.fleet.node_config import delivered_config
+from tests.fleet.node_config import config_file, delivered_config
 from tests.fleet.replication import audit_entries, create_policy, policy_versions, stream_heads
 from tests.process.console.consoles import visible_text
 from tests.support.small_disk import MIB
@@ -273,7 +273,9 @@ def test_only_the_reviewed_upload_is_imported_and_only_once(
 
 def test_a_bundle_is_imported_with_rollouts_paused(fleet: Fleet, island: Controller, open_console: OpenConsole) -> None:
     node = fleet.add_node("i1", island)
-    fleet.root.ctl("create policy global/base --config app:level=1 --yes")
+    island.ctl("create domain hall --parent island")
+    island.send_bundle(fleet.root)
+    fleet.root.ctl("create policy hall/base --config app:level=1 --yes")
     fleet.root.ctl("create policy global/sip --config app:port=1 --soak-time 1s --yes")
     fleet.advance(seconds=30)
     browser = open_console(island)
@@ -285,7 +287,7 @@ def test_a_bundle_is_imported_with_rollouts_paused(fleet: Fleet, island: Control
     fleet.advance(seconds=60)
 
     assert "Paused at this site: sip" in visible_text(result)
-    assert delivered_config(node) == {"level": 1}
+    assert not config_file(node).exists()
     [rollout] = re.findall(r'Paused at this site: <a href="([^"]+)"', result.text)
     assert "Resume" in visible_text(browser.get(rollout))
 

@@ -218,12 +218,12 @@ def test_an_enforced_policy_can_be_paused_but_not_aborted(zone: Zone) -> None:
     assert "enforced-policy-paused" not in sites.ctl("get attention").out
 
 
-def test_an_unstaged_policy_is_readable_but_cannot_be_paused(zone: Zone) -> None:
+def test_an_unstaged_policy_is_readable_but_cannot_be_aborted(zone: Zone) -> None:
     zone.sites.ctl("create policy global/base --config sip:port=1 --yes")
     zone.sites.wait(5)
 
     assert "no rollout strategy" in zone.ctl("rollout status global/base").err
-    assert "declare a freeze" in zone.ctl("rollout pause global/base", code=None).err
+    assert "pause it instead" in zone.ctl("rollout abort global/base", code=None).err
 
 
 def test_an_inherited_job_is_paused_and_resumed_locally(zone: Zone) -> None:

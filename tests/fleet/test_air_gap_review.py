@@ -478,7 +478,7 @@ def test_paused_rollouts_start_no_node_even_during_a_slow_import(
     assert "the rollout of policy global/sip would be paused" in preview
     assert "the rollout of policy global/sip is paused" in text
     assert "the rollout of job global/restart is paused" in text
-    assert "policy global/unstaged takes effect without a pause" in text
+    assert "the rollout of policy global/unstaged is paused" in text
     assert not site_node.restarts
     assert "global/sip" in island.ctl("get audit --action pause").out.replace("/policies", "")
 

@@ -65,7 +65,7 @@ def iter_revision_blockers(
         return
     if spec and (problem := describe_unstaged_hold(history, spec)):
         yield problem
-    elif spec and spec.HasField("strategy"):
+    elif spec and (spec.HasField("strategy") or not history.is_staged):
         for hold, paths in find_retained_holds(history, spec):
             yield (
                 f"the rollout stays paused: {hold.describe()}, and the edit retains its change to "

@@ -67,8 +67,13 @@ def is_taking_part(replica: Replica, domain_rollout: DomainRollout) -> bool:
         return True
     if domain_rollout.is_job or not replica.state.authority.is_within(domain_rollout.domain, domain_rollout.owner):
         return False
-    latest = read_policy_history(replica.state, domain_rollout.owner, domain_rollout.id).latest
-    return latest is not None and not latest.is_deletion and is_inherited(replica, latest.spec, [domain_rollout.domain])
+    history = read_policy_history(replica.state, domain_rollout.owner, domain_rollout.id, domain_rollout.domain)
+    # While an unstaged deletion is paused, nodes still run an earlier revision.
+    is_held = history.baseline is not None and history.baseline.is_paused
+    return any(
+        not revision.is_deletion and is_inherited(replica, revision.spec, [domain_rollout.domain])
+        for revision in (history.revisions if is_held else history.revisions[:1])
+    )
 
 
 def has_nodes(state_view: StateView, domain_rollout: DomainRollout) -> bool:

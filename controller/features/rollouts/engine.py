@@ -163,7 +163,8 @@ class Engine:
             changed_domains = applied.authority_domains.union(key.domain for key in keys)
             self._mark_stale(self._state.authority.list_related(changed_domains))
             domain_rollouts += self._all_active()
-        elif applied.holds_changed:
+        elif applied.holds_changed or applied.select_keys(aspects.ROLLOUT_DECISION_LOG, aspects.POLICY_HISTORY):
+            # The pause of an unstaged policy also holds the steps of other policies.
             domain_rollouts += self._all_active()
         if self._group_waiters and applied.select_keys(aspects.CHANGE_PERMIT):
             domain_rollouts += self._group_waiters

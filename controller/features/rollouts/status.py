@@ -82,7 +82,10 @@ def _build_owner_status(state_view: StateView, rollout: Rollout) -> rollout_pb2.
     if (users := rollout.stopped_by) and is_stopped:
         status.reason = f"{status.reason} ({users})" if status.reason else users
     is_waiting = bool(approval_blocker or rollout.merge_blocker)
-    status.awaits_approval, status.complete = bool(approval_blocker), not (is_waiting or rollout.is_staged)
+    status.awaits_approval, status.complete = (
+        bool(approval_blocker),
+        not (is_waiting or is_stopped or rollout.is_staged),
+    )
     if status.HasField("strategy"):
         status.budget, status.used = disruption_budget(rollout.strategy), owner_record.used
     if rollout.is_staged and rollout.matches_record(owner_record):
@@ -147,7 +150,7 @@ def _build_share_status(state_view: StateView, rollout: Rollout, record: DomainR
         share.budget = disruption_budget(rollout.strategy)
     if not rollout.is_staged:
         share.state, share.reason = derive_state(RolloutConditions(rollout, is_complete=True))
-        share.complete = not (share.awaits_approval or rollout.merge_blocker)
+        share.complete = not (share.awaits_approval or rollout.merge_blocker or rollout.is_paused)
         return share
     lead_record = read_rollout_record(state_view, domain_rollout, rollout.lead_domain)
     share.state, lead_reason = _get_current_state(state_view, rollout, lead_record)

@@ -147,6 +147,12 @@ class Assignments:
         """See `get_exception_end_times`."""
         return get_exception_end_times(self.state_view, self.domain)
 
+    @cached_property
+    def paused_baselines(self) -> dict[str, Revision]:
+        """The unstaged revisions that are assigned to nodes without a pin but paused, by policy."""
+        baselines = ((name, history.baseline) for name, history in self.histories.items())
+        return {name: baseline for name, baseline in baselines if baseline and baseline.decisions.is_paused}
+
     def list_excepted_policies(self, now_ms: int) -> list[str]:
         """Returns the unstaged policies that have an exception which has not expired."""
         return [
@@ -460,6 +466,11 @@ class AssignedNode:
     def effective_with(self, policy: str, revision: str) -> EffectiveState:
         """Returns the assigned state that the node would have with another revision of one policy."""
         return self._merge({policy: revision})
+
+    def effective_with_pins(self, pins: Mapping[str, str]) -> EffectiveState:
+        """Like `effective_with`, for any number of policies, which may be unstaged."""
+        staged_pins = {name: self.pinned_revision(name) for name in self.assignments.staged}
+        return self.assignments.merge(self.declaration, {**staged_pins, **pins}) if pins else self.effective
 
     def render_with(self, policy: str, revision: str) -> RenderedSpec:
         """Returns the spec that the node would have with another revision of one policy."""

@@ -21,6 +21,7 @@ from controller.fleet.assignment.soaks import (
     include_soaking_siblings,
 )
 from controller.fleet.assignment.states import AWAITING_RESULT
+from controller.fleet.assignment.unstaged import find_lacking_components
 from controller.fleet.commands.messages import get_command_subject
 from controller.fleet.desired.change_rules import (
     ConstraintLevel,
@@ -182,6 +183,8 @@ def check_abort(case: Case) -> Iterator[Wait]:
 def check_pause(case: Case) -> Iterator[Wait]:
     """The pause of a later edit also stops an undo, because a user may have paused the rollout to stop both."""
     job, revision = case.change.job, case.revision
+    if case.change.kind in (ChangeKind.EDIT, ChangeKind.STEP):
+        yield from _iter_baseline_pauses(case)
     if job and job.decisions.is_paused and not job.decisions.has_abort:
         yield _build_stop_wait(case, drift_pb2.WAIT_REASON_PAUSE, job.decisions)
     if revision is None or revision.is_aborted:
@@ -195,14 +198,25 @@ def check_pause(case: Case) -> Iterator[Wait]:
         yield Wait(drift_pb2.WAIT_REASON_PAUSE, "the revision waits for the merge with a concurrent edit")
 
 
-def _build_stop_wait(case: Case, reason: drift_pb2.WaitReason, decisions: DecisionLog) -> Wait:
+def _iter_baseline_pauses(case: Case) -> Iterator[Wait]:
+    """A component has one merged spec, so another source's edit or step would deliver a paused unstaged revision."""
+    node, change = case.node, case.change
+    pins = {change.source: change.revision} if case.is_next_step else {}
+    for policy, baseline in node.assignments.paused_baselines.items():
+        if policy != change.source and node.pinned_revision(policy) == baseline.id:
+            wait = _build_stop_wait(case, drift_pb2.WAIT_REASON_PAUSE, baseline.decisions, policy)
+            yield from _limit_to(case, wait, find_lacking_components(node, policy, change.components or (), pins))
+
+
+def _build_stop_wait(case: Case, reason: drift_pb2.WaitReason, decisions: DecisionLog, policy: str = "") -> Wait:
+    """`policy` is the stopped policy, if that is not the change's source."""
     stop, is_abort = decisions.stops[0], reason == drift_pb2.WAIT_REASON_ABORT
-    message = f"the {'job' if case.change.job else 'rollout'} is {'aborted' if is_abort else 'paused'}"
+    message = f"{policy or ('the job' if case.change.job else 'the rollout')} is {'aborted' if is_abort else 'paused'}"
     if stop.is_local:
         message += f" in {stop.domain}"
         message += f": {stop.reason}" if stop.reason and stop.domain == case.node.domain else ""
     options = ("--in", stop.domain) if stop.is_local else ()
-    remedy = case.format_rollout_command("retry" if stop.abort else "resume", *options)
+    remedy = case.format_rollout_command("retry" if stop.abort else "resume", *options, source=policy)
     return Wait(reason, message, author=stop.principal if is_manual(stop) else "", remedy=remedy)
 
 

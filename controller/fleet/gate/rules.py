@@ -90,12 +90,13 @@ RULES: Final[dict[drift_pb2.WaitReason, Rule]] = {
     ),
     drift_pb2.WAIT_REASON_PAUSE: Rule(
         checks.check_pause,
-        _FORWARD,
+        _FORWARD | {_K.EDIT},
         Stage.RECORDED,
         StepEffect.WITHDRAWS,
-        "The rollout is paused, or awaits the revision that merges concurrent edits.",
+        "The rollout or unstaged policy is paused, or awaits the revision that merges concurrent edits.",
         "`rollout resume`, or that revision",
-        domain_aspects=_DECISIONS,
+        (aspects.DESIRED_STATE, aspects.ACTUAL_STATE),
+        _DECISIONS,
     ),
     drift_pb2.WAIT_REASON_REPLACEMENT: Rule(
         checks.check_replacement,

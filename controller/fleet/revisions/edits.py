@@ -158,9 +158,9 @@ def find_retained_holds(history: PolicyHistory, spec: PolicySpec) -> list[tuple[
 def describe_unstaged_hold(history: PolicyHistory, spec: PolicySpec) -> str:
     """Explains why an edit cannot remove the strategy of a policy that a user has paused, or returns an empty string.
 
-    A revision without a strategy cannot be paused, so it would deliver the paused change to all nodes.
+    A revision without a strategy does not inherit the pause of a staged one, so it would deliver the paused change.
     """
-    if spec.HasField("strategy") or history.latest is None or history.latest.is_aborted:
+    if spec.HasField("strategy") or history.latest is None or history.latest.is_aborted or not history.latest.is_staged:
         return ""
     return next(
         (

@@ -139,10 +139,13 @@ class PolicyHistory:
     def stable(self) -> Revision | None:
         """The newest stable revision, which new nodes and rollbacks get without waiting for a wave.
 
-        A subtree skips the revisions that it has stopped, and a site prefers a revision that it has tested itself.
+        A subtree skips the revisions that it has stopped, and a site prefers a revision that it has tested itself. An
+        unstaged revision is never skipped, because no node can be pinned to an older one.
         """
         candidates = [
-            revision for revision in self._eligible_revisions() if revision.is_stable and not revision.is_stopped_midway
+            revision
+            for revision in self._eligible_revisions()
+            if revision.is_stable and not (revision.is_staged and revision.is_stopped_midway)
         ]
         return max(candidates, key=lambda revision: revision.has_passed_waves, default=None)
 

@@ -5,6 +5,7 @@ They are derived when a history is read, so they also cover a decision that was 
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from itertools import takewhile
 
 from controller.fleet.revisions.holds import Hold, find_change, is_manual, read_fields
 from controller.fleet.revisions.revision import Revision
@@ -20,9 +21,14 @@ def add_holds(revisions: list[Revision]) -> tuple[Revision, ...]:
     ]
     holds: list[Hold] = []
     stable_position = min(stable_positions, default=len(revisions) - 1)
+    # An unstaged revision is stable from the start, which does not show that the pause of its predecessor is obsolete.
+    unstaged_ids = {
+        revision.id for revision in takewhile(lambda other: not other.is_staged, revisions[stable_position:])
+    }
     for position, revision in reversed(list(enumerate(revisions))):
         # The stops of the revisions that the stable one builds on are obsolete.
-        if position > stable_position and revision.id not in revisions[stable_position].concurrent_ids:
+        is_obsolete = position > stable_position and revision.id not in revisions[stable_position].concurrent_ids
+        if is_obsolete and revision.id not in unstaged_ids:
             continue
         manual_stops = [stop for stop in revision.decisions.stops if is_manual(stop) and not stop.is_local]
         if not (holds or manual_stops):
@@ -46,7 +52,7 @@ def add_holds(revisions: list[Revision]) -> tuple[Revision, ...]:
             own = [Hold(stop, revision.id, change) for stop in manual_stops]
         # The edit that won a conflict is not based on the edit that lost, so the loser cannot have replaced anything.
         holds = [*bypassing, *(holds if revision.is_loser else inherited), *own]
-        if revision.is_staged:
+        if revision.is_staged or revision.id in unstaged_ids:
             stops = (*revision.decisions.stops, *(hold.as_pause() for hold in inherited))
             revisions[position] = replace(
                 revision, decisions=revision.decisions._replace(stops=stops), holds=(*inherited, *own)

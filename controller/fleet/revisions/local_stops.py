@@ -54,7 +54,7 @@ def add_local_stops(
         stopped_positions = [*range(start, end), *_iter_held(revisions, start, end, stop)]
         for position in stopped_positions:
             revision = revisions[position]
-            if revision.is_staged and stop not in revision.decisions.stops:
+            if _can_stop(stop, revision) and stop not in revision.decisions.stops:
                 revisions[position] = replace(revision, decisions=revision.decisions.with_stops([stop]))
         is_obsolete = retained_ids.isdisjoint(revisions[position].id for position in stopped_positions)
         if is_obsolete or end == len(revisions):
@@ -65,6 +65,11 @@ def add_local_stops(
             decisions = previous.decisions._replace(stable_ms=previous.stable_ms or stop_ms)
             revisions[end] = replace(previous, decisions=decisions, site_passed_ms=stop_ms)
     return tuple(revision for revision in revisions if revision.id in retained_ids)
+
+
+def _can_stop(stop: RolloutStop, revision: Revision) -> bool:
+    """A revision without a strategy has no rollback target, so only a user's pause applies to it."""
+    return revision.is_staged or (is_manual(stop) and not stop.abort)
 
 
 def _find_previous(revisions: Sequence[Revision], start: int, stop: RolloutStop) -> int:
@@ -90,7 +95,7 @@ def _iter_held(revisions: Sequence[Revision], start: int, end: int, stop: Rollou
         revision = revisions[position]
         if 0 < stop.replaced_generation <= revision.generation:
             return
-        can_be_held = revision.is_staged and not revision.is_deletion
+        can_be_held = _can_stop(stop, revision) and not revision.is_deletion
         if can_be_held and hold.retained_fields(read_fields(revision.spec)):
             yield position
         elif not (revision.is_loser or stop.revision in revision.concurrent_ids):

@@ -114,7 +114,7 @@ def stop_locally(
     """Drafts a user's pause or abort of an inherited rollout, for one subtree. The caller authorizes the action.
 
     The revision or job need not have been replicated yet. The stop also covers the earlier revisions that the subtree
-    has not run. It has no effect on a revision without a strategy, which applies to all nodes at once.
+    has not run. A revision without a strategy can only be paused.
 
     Args:
         state_view: The state to read.
@@ -172,7 +172,8 @@ class _PolicyAction:
         if default is None or ((default.is_stable or default.is_held_for_merge) and not self.latest.is_approved):
             default = self.latest
         revision = self._requested_revision() or default
-        self._require_staged(revision)
+        if self.request.action == rollout_pb2.ROLLOUT_ACTION_ABORT:
+            self._require_staged(revision)
         draft = draft_user_stop(self.state_view, revision.rollout, self.request, self.principal, self.now_ms)
         return self._write_decisions(revision, draft)
 
@@ -182,7 +183,8 @@ class _PolicyAction:
             candidate for candidate in (self.history.target, self.latest) if candidate and candidate.decisions.is_paused
         )
         revision = self._requested_revision() or paused_revision or self.history.current or self.latest
-        self._require_staged(revision)
+        if not revision.is_paused:
+            self._require_staged(revision)
         if revision.is_aborted:
             raise self._wrong_state_error(
                 f"revision {revision.id} was aborted and cannot be resumed; fix the policy, or run "
@@ -198,7 +200,8 @@ class _PolicyAction:
     def retry(self) -> str:
         """Creates a new revision with the same content as the latest revision."""
         self._require_latest()
-        if self.latest.is_approved and not describe_changed_release(self.state_view, self.latest):
+        is_stopped = self.latest.is_paused
+        if self.latest.is_approved and not (is_stopped or describe_changed_release(self.state_view, self.latest)):
             self._require_staged(self.latest)
         return self._repeat_latest(f"retry of {self.latest.id}")
 

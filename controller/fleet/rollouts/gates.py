@@ -35,7 +35,7 @@ def find_site_revision(history: PolicyHistory) -> SiteRevision:
     result also holds for a connected domain, from which only unapproved, paused and aborted revisions are withheld.
     """
     latest, target = history.latest, history.target
-    is_paused = target is not None and target.is_paused and history.is_staged
+    is_paused = target is not None and target.is_paused
     revision = None if is_paused else target
     if history.awaits_merge:
         return SiteRevision(

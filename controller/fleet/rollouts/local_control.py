@@ -70,7 +70,9 @@ def draft_local_action(
         is_retry = request.action == ROLLOUT_ACTION_RETRY
         if is_retry or not own_stops:
             _require_no_upstream_stop(domain_rollout, subject.decisions)
-        if not (is_retry or own_stops):
+        # Without steps, a retry cannot repeat a failed update.
+        has_steps = isinstance(subject, Job) or subject.is_staged
+        if not (own_stops or (is_retry and has_steps)):
             raise _wrong_state_error(domain_rollout, "it is neither paused nor aborted there")
         # After a rollback, nodes attempt the revision again, so the same failures must stop it again.
         lifts_abort = not domain_rollout.is_job and any(stop.abort for stop in own_stops)
@@ -138,11 +140,10 @@ def _select_revision(domain_rollout: DomainRollout, history: PolicyHistory, requ
         raise _wrong_state_error(domain_rollout, "it has no approved revision yet")
     if request.revision not in ("", revision.id):
         raise _wrong_state_error(domain_rollout, f"it is at revision {revision.id}")
-    if not revision.is_staged:
+    if request.action == ROLLOUT_ACTION_ABORT and not revision.is_staged:
         raise _wrong_state_error(
             domain_rollout,
-            f"revision {revision.id} has no strategy, so it applies to all nodes at once; to hold back "
-            f"changes, declare a freeze with `souverixctl set domain {domain_rollout.domain} --freeze`",
+            f"revision {revision.id} has no strategy, so it has no rollback target; you can pause it instead",
         )
     # After an abort, the nodes that are still moving are on their way to the rollback target.
     target = history.target

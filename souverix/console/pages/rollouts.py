@@ -172,7 +172,7 @@ def no_effect_reason(action: str, rollout: rollout_pb2.Rollout) -> str:
         return "jobs do not support this action"
     if action == "undo" or (action == "override" and not is_job(rollout)):
         return ""
-    if not rollout.HasField("strategy"):
+    if not (rollout.HasField("strategy") or _applies_without_strategy(action, state)):
         return "the policy has no strategy"
     if action == "abort" and not is_job(rollout) and rollout.revision == rollout.stable_revision:
         return "the revision is already stable, so only an undo rolls nodes back"
@@ -189,12 +189,17 @@ def no_effect_reason(action: str, rollout: rollout_pb2.Rollout) -> str:
     return "" if is_effective else f"it is {format_rollout_state(rollout)}"
 
 
+def _applies_without_strategy(action: str, state: str) -> bool:
+    """Returns whether an action can apply to a policy that has no rollout strategy."""
+    return state == "tail" if action == "pause" else action in ("resume", "retry") and state == "paused"
+
+
 def _no_local_effect_reason(action: str, share: rollout_pb2.Rollout) -> str:
     """Implements `no_effect_reason` for a domain's share of an inherited rollout."""
     state = enum_label(share, "state")
     if action in ("approve", "promote", "undo"):
         return f"only {share.domain} can {action} it"
-    if not share.HasField("strategy"):
+    if not (share.HasField("strategy") or _applies_without_strategy(action, state)):
         return "the policy has no strategy"
     has_own_stop = any(stop.domain == share.share_domain for stop in share.local_stops)
     has_failures = any(wave.failed or wave.stuck or wave.silent for wave in share.waves)

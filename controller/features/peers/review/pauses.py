@@ -78,11 +78,16 @@ class ImportPauses:
 
     def _add_policy(self, policy: Resource) -> None:
         before, after = (self._read_history(state, policy) for state in (self._before, self._after))
-        # No pause holds back a rollback, or a revision without a strategy.
+        # No pause holds back a rollback.
         old_target = after.find(id_or_empty(before.target))
         is_rolled_back = old_target is not None and old_target.is_aborted
-        if is_rolled_back or id_or_empty(before.baseline) != id_or_empty(after.baseline):
+        if is_rolled_back:
             self._unpaused_names.add(policy.name)
+        # A pause assumes that the site has run every earlier unstaged revision, unless that one is paused too.
+        for revision in reversed(after.revisions):
+            known = before.find(revision.id)
+            if revision.is_approved and not (revision.is_staged or (known and known.is_approved)):
+                self._add(revision.rollout, policy)
         old, new = (find_site_revision(history).revision for history in (before, after))
         if new is not None and new.is_staged and new.id != id_or_empty(old):
             self._add(new.rollout, policy)

@@ -54,8 +54,8 @@ def format_pauses(results: Collection[controller_pb2.ImportResult], phrase: str)
         yield f"the rollout of {_format_name(name)} {phrase}; continue it with `rollout resume`"
     for name in sorted({name for result in results for name in result.unpaused_changes}):
         yield (
-            f"warning: {_format_name(name)} takes effect without a pause, because it has no rollout "
-            "strategy, was aborted upstream, or belongs to a subdomain"
+            f"warning: {_format_name(name)} takes effect without a pause, because it was aborted upstream, "
+            "merges concurrent edits, or belongs to a subdomain"
         )
 
 

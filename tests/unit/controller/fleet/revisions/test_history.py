@@ -194,7 +194,7 @@ def test_an_action_without_effect_is_an_error(owner: PolicyEditor) -> None:
     with pytest.raises(NotFound):
         owner.control("PAUSE")
     owner.write("1", strategy=None)
-    for action in ("PAUSE", "ABORT", "RESUME", "RETRY"):
+    for action in ("ABORT", "RESUME", "RETRY"):
         with pytest.raises(WrongState, match="has no strategy"):
             owner.control(action)
     with pytest.raises(WrongState, match="no earlier revision"):
