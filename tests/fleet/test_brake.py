@@ -2,9 +2,12 @@
 
 import json
 
+import pytest
+
 from souverix.v1 import drift_pb2
 from tests.fleet.fleet import Controller
-from tests.fleet.sites import Daemon, Sites
+from tests.fleet.sites import RESTART_S, Daemon, Sites
+from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
 
 
 def find_wait(controller: Controller, node: Daemon, reason: drift_pb2.WaitReason) -> drift_pb2.NodeWait:
@@ -32,7 +35,7 @@ def test_an_import_with_paused_rollouts_changes_no_node(sites: Sites) -> None:
     root.send_bundle(island)
     sites.wait(30)
     assert not node.versions
-    assert "paused" in island.ctl("get rollouts").out.lower()
+    assert "paused in island" in island.ctl("rollout status global/sip").out
 
     run_remedy(island, find_wait(island, node, drift_pb2.WAIT_REASON_PAUSE).remedy)
     sites.wait_until(lambda: node.versions == ["2.0"], timeout_s=30)
@@ -87,3 +90,159 @@ def test_a_site_can_resume_a_paused_deletion(sites: Sites) -> None:
 
     run_remedy(island, find_wait(island, node, drift_pb2.WAIT_REASON_PAUSE).remedy)
     sites.wait_until(lambda: "route" not in json.loads(node.config_file.read_text()), timeout_s=30)
+
+
+def fail_on(sites: Sites, nodes: list[Daemon], version: str) -> None:
+    """Waits until the nodes have tried a version and rolled back."""
+    sites.wait_until(lambda: all(node.versions[-2:] == [version, "1.0"] for node in nodes), timeout_s=120)
+    sites.wait(RESTART_S + 20)
+
+
+def add_offline_nodes(sites: Sites, controller: Controller, *names: str) -> list[Daemon]:
+    nodes = [sites.add_node(name, controller) for name in names]
+    for node in nodes:
+        node.host.stop()
+    return nodes
+
+
+def test_a_release_that_has_failed_everywhere_does_not_reach_further_nodes(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root = sites.fleet.root
+    *early, late = (sites.add_node(name) for name in ("n1", "n2", "n3"))
+    sites.push("1.0", None)
+    for node in (*early, late):
+        node.host.stop()
+    sites.push("2.0-bad", None)
+    share_logs_between_replicas(monkeypatch)
+    for node in early:  # Both the count and the brake must survive a failover.
+        node.host.start()
+        fail_on(sites, [node], "2.0-bad")
+        node.host.stop()
+        with fail_over_to_standby(root):
+            sites.wait(1)
+
+    late.host.start()
+    sites.wait(45)
+
+    assert not late.versions
+    assert "failed on 2 of the 2 nodes" in find_wait(root, late, drift_pb2.WAIT_REASON_BRAKE).message
+    [item] = root.attention("ROLLOUT_BLOCKED")
+    assert "braked in global" in root.ctl(item.next_step.removeprefix("souverixctl ")).out
+
+    sites.push("2.1", None)
+    for node in early:
+        node.host.start()
+
+    sites.wait_until(lambda: all(node.version == "2.1" for node in (*early, late)), timeout_s=60)
+    assert not root.attention("ROLLOUT_BLOCKED")
+
+
+def test_a_disconnected_zone_brakes_and_counts_only_failures_after_a_retry(sites: Sites) -> None:
+    root, zone = sites.fleet.root, sites.fleet.add_controller("zone")
+    sites.fleet.use_local_admin(zone)
+    nodes = add_offline_nodes(sites, zone, "n1", "n2", "n3", "n4", "n5")
+    sites.push("2.0-bad", None)
+    sites.wait(5)
+    sites.fleet.partition(zone)
+    for node in nodes[:2]:
+        node.host.start()
+    fail_on(sites, nodes[:2], "2.0-bad")
+    nodes[2].host.start()
+    sites.wait(30)
+    assert not nodes[2].versions
+
+    run_remedy(zone, find_wait(zone, nodes[2], drift_pb2.WAIT_REASON_BRAKE).remedy)
+    fail_on(sites, nodes[2:3], "2.0-bad")
+    assert not zone.attention("ROLLOUT_BLOCKED")
+    nodes[3].host.start()
+    fail_on(sites, nodes[3:4], "2.0-bad")
+    nodes[4].host.start()
+    sites.fleet.heal(zone)
+    sites.wait_until(lambda: root.attention("ROLLOUT_BLOCKED"), step_s=10)
+    sites.wait(20)
+
+    assert not nodes[4].versions
+    assert "paused in zone" in root.ctl("rollout status global/sip").err
+
+
+def test_a_brake_withdraws_a_postponed_edit_only_at_its_own_controller(sites: Sites) -> None:
+    root, zone = sites.fleet.root, sites.fleet.add_controller("zone")
+    *early, draining = (sites.add_node(name) for name in ("n1", "n2", "n3"))
+    remote = sites.add_node("z1", zone)
+    draining.has_calls = remote.has_calls = True
+    sites.push("2.0-bad", None)
+    fail_on(sites, early, "2.0-bad")
+
+    draining.has_calls = remote.has_calls = False
+    fail_on(sites, [remote], "2.0-bad")
+    assert not draining.versions
+
+    run_remedy(root, find_wait(root, draining, drift_pb2.WAIT_REASON_BRAKE).remedy)
+    fail_on(sites, [draining], "2.0-bad")
+    assert not root.attention("ROLLOUT_BLOCKED")
+
+
+def test_a_zone_brakes_although_its_master_of_record_is_upstream(sites: Sites) -> None:
+    """The waiting node is in a subdomain, whose readers must not learn about the failed nodes."""
+    root, zone = sites.fleet.root, sites.fleet.add_controller("zone")
+    zone.ctl("create domain hall --parent zone")
+    *early, late = (sites.add_node(name, zone) for name in ("n1", "n2", "n3"))
+    zone.ctl("set placement n3 --domain hall")
+    late.has_calls = True
+    sites.ctl("federation transfer-authority zone --to global-control --reason 'central operation'")
+    sites.push("2.0-bad", None)
+    fail_on(sites, early, "2.0-bad")
+
+    wait = find_wait(root, late, drift_pb2.WAIT_REASON_BRAKE)
+    assert "n1" not in wait.message
+    late.has_calls = False
+    run_remedy(root, wait.remedy)
+    fail_on(sites, [late], "2.0-bad")
+
+
+@pytest.mark.parametrize("cause", ["minority", "down before", "override"])
+def test_failures_that_say_little_about_a_change_do_not_brake_it(sites: Sites, cause: str) -> None:
+    failing = [sites.add_node(name) for name in ("n1", "n2")]
+    if cause == "minority":
+        for name in ("n3", "n4"):
+            sites.add_node(name)
+    [late] = add_offline_nodes(sites, sites.fleet.root, "late")
+    for node in failing:
+        node.is_dead, node.crashes_on = cause == "down before", "2.0"
+        node.has_calls = cause == "override"
+    sites.wait(70)
+    sites.push("2.0", None)
+    sites.wait(2)
+    for node in failing if cause == "override" else ():
+        sites.ctl(f"set desired-state {node.name} --config sip:port=1")
+        node.has_calls = False
+    fail_on(sites, failing, "2.0")
+
+    late.host.start()
+
+    sites.wait_until(lambda: late.version == "2.0", timeout_s=40)
+
+
+def test_the_fix_of_another_policy_or_an_override_passes_the_brake(sites: Sites) -> None:
+    root = sites.fleet.root
+    early = [sites.add_node(name) for name in ("n1", "n2")]
+    late, pinned = add_offline_nodes(sites, root, "late", "pinned")
+    for node in early:
+        node.has_calls = True
+    sites.push("2.0-bad", None)
+    sites.wait(1)
+    root.ctl("create policy global/routes --config sip:route=new --yes")
+    sites.wait(5)
+    for node in early:
+        node.has_calls = False
+    fail_on(sites, early, "2.0-bad")
+    root.ctl("set desired-state pinned --version sip=1.1 --config sip:route=own")
+    late.host.start()
+    pinned.host.start()
+    sites.wait(30)
+    assert (late.versions, pinned.versions) == ([], ["1.1"])
+
+    sites.push("2.1", None)
+
+    sites.wait_until(lambda: late.versions == ["2.1"], timeout_s=40)

@@ -3,6 +3,7 @@
 from functools import partial
 
 from controller.features.rollouts.api import RolloutMethods
+from controller.features.rollouts.brake_reconciler import BrakeReconciler
 from controller.features.rollouts.control import RolloutControl
 from controller.features.rollouts.gauges import RolloutGauges
 from controller.features.rollouts.graph_source import classify_nodes
@@ -24,6 +25,7 @@ def install(host: Host) -> None:
     host.serve(job_pb2, JobMethods(replica))
     host.provide(RolloutSource(partial(classify_nodes, replica)))
     host.run_on_leader(RolloutReconciler(replica, host.links))
+    host.run_on_leader(BrakeReconciler(replica))
     host.run_on_leader(MergeRevisionReconciler(replica))
     host.run_on_leader(ReleasePrefetcher(replica, host.node_links.link_manager, host.payloads))
     if replica.telemetry.is_on:

@@ -15,13 +15,14 @@ from controller.features.rollouts.rollout import Rollout, describe_local_stops, 
 from controller.features.rollouts.states import AWAITING_USER, UPDATING, RolloutConditions, derive_state
 from controller.features.rollouts.verdict import describe_exceeded_failure_limit
 from controller.fleet.assignment.rules import id_or_empty
+from controller.fleet.revisions.brakes import iter_engaged_brakes
 from controller.fleet.revisions.revision import Revision
 from controller.fleet.rollouts.domain_rollouts import RECORD_COLLECTIONS, DomainRollout
 from controller.fleet.rollouts.exceptions import MAX_LISTED, list_exceptions
 from controller.fleet.rollouts.gates import why_release_changed
 from controller.fleet.rollouts.local_control import iter_local_stops
 from controller.fleet.rollouts.strategy import disruption_budget
-from controller.fleet.state_view import StateView, get_authority_table, summarize_names
+from controller.fleet.state_view import StateView, get_authority_table, summarize_names, timestamp
 from controller.rpc.inheritance import remove_filters
 from federation.errors import InvalidField
 from federation.events.identifiers import is_valid_id
@@ -59,7 +60,7 @@ def build_rollout_status(
     if not is_known or (rollout := read_rollout(state_view, domain_rollout)) is None:
         return None
     if domain_rollout.is_owner:
-        return _build_owner_status(state_view, rollout)
+        return _add_brakes(state_view, rollout, _build_owner_status(state_view, rollout))
     record = read_rollout_record(state_view, domain_rollout, domain_rollout.domain)
     if is_unreachable:
         mark_unreachable(record, rollout)
@@ -69,7 +70,25 @@ def build_rollout_status(
         share.state = rollout_pb2.ROLLOUT_STATE_ABORTED if rollout.is_aborted else rollout_pb2.ROLLOUT_STATE_PAUSED
         share.reason, share.complete = describe_local_stops(rollout), False
         share.state_time.CopyFrom(stops[0].time)
-    return share
+    return _add_brakes(state_view, rollout, share)
+
+
+def _add_brakes(state_view: StateView, rollout: Rollout, status: rollout_pb2.Rollout) -> rollout_pb2.Rollout:
+    """Shows the brake of the rollout's domain as a pause, and lists those of other controllers as local stops."""
+    for brake in iter_engaged_brakes(state_view, rollout.history) if rollout.history else ():
+        time = timestamp(brake.engaged_ms or 0)
+        if brake.domain != rollout.domain_rollout.owner and len(status.local_stops) < MAX_LISTED:
+            principal = f"controller:{get_authority_table(state_view).records[brake.domain].controller}"
+            status.local_stops.add(domain=brake.domain, principal=principal, reason=brake.reason, time=time)
+        status.complete = False
+        if status.state in AWAITING_USER:
+            continue
+        if brake.domain == rollout.domain_rollout.domain:
+            status.state, status.reason = rollout_pb2.ROLLOUT_STATE_PAUSED, f"braked in {brake.domain}: {brake.reason}"
+            status.state_time.CopyFrom(time)
+        else:
+            status.state, status.reason = rollout_pb2.ROLLOUT_STATE_TAIL, f"braked in {brake.domain}"
+    return status
 
 
 def _build_owner_status(state_view: StateView, rollout: Rollout) -> rollout_pb2.Rollout:

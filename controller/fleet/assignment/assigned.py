@@ -81,6 +81,7 @@ from controller.fleet.documents import get_value
 from controller.fleet.domain_rules import effective_drift_correction, path_to
 from controller.fleet.drift_waivers import CONFIGURATION_FIELD, UPDATER_FIELD, VERSION_FIELD
 from controller.fleet.invalid_merges import find_invalid_components
+from controller.fleet.revisions.brakes import Brake, read_brake
 from controller.fleet.revisions.branches import find_missing_parent
 from controller.fleet.revisions.decisions import RolloutId, parse_generation
 from controller.fleet.revisions.history import histories_on_path, read_revision
@@ -152,6 +153,17 @@ class Assignments:
         """The unstaged revisions that are assigned to nodes without a pin but paused, by policy."""
         baselines = ((name, history.baseline) for name, history in self.histories.items())
         return {name: baseline for name, baseline in baselines if baseline and baseline.decisions.is_paused}
+
+    @cached_property
+    def brakes(self) -> dict[str, Brake]:
+        """The brake of each unstaged policy, engaged or not."""
+        brakes = ((name, read_brake(self.state_view, history)) for name, history in self.histories.items())
+        return {name: brake for name, brake in brakes if brake}
+
+    @cached_property
+    def engaged_brakes(self) -> dict[str, Brake]:
+        """Those of `brakes` that are engaged."""
+        return {name: brake for name, brake in self.brakes.items() if brake.engaged_ms is not None}
 
     def list_excepted_policies(self, now_ms: int) -> list[str]:
         """Returns the unstaged policies that have an exception which has not expired."""

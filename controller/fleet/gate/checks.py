@@ -6,6 +6,7 @@ A message never quotes the reason of a stop in another domain, which can mention
 from collections.abc import Collection, Iterator
 from typing import Final
 
+from controller.fleet.assignment.attempts import find_attributed_policy
 from controller.fleet.assignment.backlog_holds import AWAITS_BACKLOG, holds_node, is_command_held
 from controller.fleet.assignment.differences import comparable_specs, find_differing_components, find_failed_components
 from controller.fleet.assignment.evidence import is_applying, is_down
@@ -218,6 +219,22 @@ def _build_stop_wait(case: Case, reason: drift_pb2.WaitReason, decisions: Decisi
     options = ("--in", stop.domain) if stop.is_local else ()
     remedy = case.format_rollout_command("retry" if stop.abort else "resume", *options, source=policy)
     return Wait(reason, message, author=stop.principal if is_manual(stop) else "", remedy=remedy)
+
+
+def check_brake(case: Case) -> Iterator[Wait]:
+    """See `controller/fleet/assignment/attempts.py`. A failed node keeps its spec, for `apply-desired`."""
+    node = case.node
+    for policy, brake in node.assignments.engaged_brakes.items():
+        names = [
+            expected.name
+            for expected in node.expected_components(
+                node.rendered, find_lacking_components(node, policy, case.change.components or (), {})
+            )
+            if find_attributed_policy(node, expected.name) == policy and not node.report.has_failed_to_reach(expected)
+        ]
+        message = f"{policy} is braked in {brake.domain}: "
+        message += brake.reason if brake.domain == node.domain else "it has failed on most nodes that tried it"
+        yield from _limit_to(case, Wait(drift_pb2.WAIT_REASON_BRAKE, message, remedy=brake.remedy), names)
 
 
 def check_replacement(case: Case) -> Iterator[Wait]:

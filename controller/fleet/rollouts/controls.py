@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from controller.fleet.revisions import decisions
+from controller.fleet.revisions.brakes import draft_release, iter_engaged_brakes
 from controller.fleet.revisions.decisions import DecisionLogDraft, RolloutId, Writer
 from controller.fleet.revisions.edits import draft_revision, draft_spec, extract_snapshot
 from controller.fleet.revisions.history import PolicyHistory, with_snapshot
@@ -183,7 +184,9 @@ class _PolicyAction:
             candidate for candidate in (self.history.target, self.latest) if candidate and candidate.decisions.is_paused
         )
         revision = self._requested_revision() or paused_revision or self.history.current or self.latest
-        if not revision.is_paused:
+        if release := draft_release(self.state_view, self.history):
+            self._write_decisions(revision, release)
+        elif not revision.is_paused:
             self._require_staged(revision)
         if revision.is_aborted:
             raise self._wrong_state_error(
@@ -200,7 +203,7 @@ class _PolicyAction:
     def retry(self) -> str:
         """Creates a new revision with the same content as the latest revision."""
         self._require_latest()
-        is_stopped = self.latest.is_paused
+        is_stopped = self.latest.is_paused or any(iter_engaged_brakes(self.state_view, self.history))
         if self.latest.is_approved and not (is_stopped or describe_changed_release(self.state_view, self.latest)):
             self._require_staged(self.latest)
         return self._repeat_latest(f"retry of {self.latest.id}")

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from controller.fleet.revisions import decisions
+from controller.fleet.revisions.brakes import draft_release
 from controller.fleet.revisions.decisions import DecisionLog, DecisionLogDraft, RolloutId, Writer, parse_generation
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
 from controller.fleet.revisions.holds import is_manual
@@ -68,11 +69,14 @@ def draft_local_action(
         stops = decisions.read_local_decisions(state_view, subject.rollout, domain_rollout.domain).stops
         own_stops = [stop for stop in stops if stop.domain == domain_rollout.domain]
         is_retry = request.action == ROLLOUT_ACTION_RETRY
-        if is_retry or not own_stops:
+        release = draft_release(state_view, source) if isinstance(source, PolicyHistory) else None
+        if release:
+            write(*release[0], release[1])
+        elif is_retry or not own_stops:
             _require_no_upstream_stop(domain_rollout, subject.decisions)
         # Without steps, a retry cannot repeat a failed update.
         has_steps = isinstance(subject, Job) or subject.is_staged
-        if not (own_stops or (is_retry and has_steps)):
+        if not (own_stops or release or (is_retry and has_steps)):
             raise _wrong_state_error(domain_rollout, "it is neither paused nor aborted there")
         # After a rollback, nodes attempt the revision again, so the same failures must stop it again.
         lifts_abort = not domain_rollout.is_job and any(stop.abort for stop in own_stops)

@@ -1,8 +1,9 @@
-"""Policies that need attention: aborted revisions, local pauses, restored secrets and obsolete zone patches."""
+"""Policies that need attention: aborted revisions, local pauses, brakes, restored secrets and obsolete zone patches."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
+from controller.features.attention.checks.rollouts import ROLLOUT_BLOCKED
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
 from controller.features.attention.state_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
@@ -15,6 +16,7 @@ from controller.fleet.desired.effective import (
     merge_policies,
 )
 from controller.fleet.domain_rules import path_to
+from controller.fleet.revisions.brakes import iter_engaged_brakes
 from controller.fleet.revisions.history import (
     REVISION_ASPECTS,
     PolicyHistory,
@@ -117,6 +119,7 @@ class PolicyTracker(Tracker):
         conditions = (
             *_check_degraded(history),
             *_check_local_pauses(state_view, history, context.own_domain),
+            *_check_brakes(state_view, owner, policy),
             *_check_restored_secrets(history),
             *_check_zone_patch(state_view, history),
         )
@@ -159,6 +162,20 @@ def _check_local_pauses(state_view: StateView, history: PolicyHistory, own_domai
     )
     since_ms = min(stop.time.ToMilliseconds() for stop in stops)
     yield _build_policy_condition(ENFORCED_POLICY_PAUSED, history, Severity.HIGH, since_ms, message, "rollout status")
+
+
+def _check_brakes(state_view: StateView, owner: str, policy: str) -> Iterator[Condition]:
+    """Reports each controller that has braked a policy. The item belongs to the domain that can release the brake."""
+    for brake in iter_engaged_brakes(state_view, read_policy_history(state_view, owner, policy)):
+        subject = f"policies/{policy}" if brake.domain == owner else f"policies/{owner}.{policy}"
+        message = (
+            f"revision {brake.rollout.revision} is braked: {brake.reason}; fix the policy, undo the edit, or retry"
+        )
+        next_step = f"souverixctl rollout status {owner}/{policy}"
+        next_step += "" if brake.domain == owner else f" --in {brake.domain}"
+        yield Condition(
+            ROLLOUT_BLOCKED, brake.domain, subject, Severity.HIGH, brake.engaged_ms or 0, message, next_step
+        )
 
 
 def _check_restored_secrets(history: PolicyHistory) -> Iterator[Condition]:

@@ -88,7 +88,10 @@ def show_rollout(session: Session, rollout: rollout_pb2.Rollout) -> None:
             f"{exception.principal} granted an exception from {describe_exception_scope(exception)} in "
             f"{exception.domain} until {format_time(exception.expire_time)}: {exception.reason}"
         )
-    if not (is_job(rollout) or rollout.HasField("strategy")):
+    if not (is_job(rollout) or rollout.HasField("strategy")) and rollout.state == rollout_pb2.ROLLOUT_STATE_PAUSED:
+        scope = f" --in {rollout.share_domain}" if rollout.share_domain else ""
+        output.note(f"to continue, fix the policy, or run `souverixctl rollout resume {scoped_id(rollout)}{scope}`")
+    elif not (is_job(rollout) or rollout.HasField("strategy")):
         output.note(
             "the policy has no rollout strategy, so each node is updated as soon as it is connected and "
             "may change; use `get drift` to find out-of-date nodes"
