@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterator
 from typing import Final
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
-from controller.fleet.assignment.backlog_holds import find_node_holds, find_rollout_holds, holds_node
+from controller.fleet.assignment.backlog_holds import find_rollout_holds, holds_node, is_node_held
 from controller.fleet.assignment.restore_holds import describe_spec_change
 from controller.fleet.commands.cancellations import read_cancellations
 from controller.fleet.commands.delivery import DeliveryTarget
@@ -48,7 +48,7 @@ class HeldWork:
         state, domain = self._state, self._domain
         yield from {name for names in self._commands.values() for name in names}
         edits, rollouts = self._assignments.get_held_edits(), list(self._rollouts)
-        may_hold_settings = domain in _find_domains_with_held_state(state)
+        may_hold_settings = _has_held_state(state)  # In any domain, because a hold follows a node that moves.
         for subject in list(state.iter_subjects(domain, "nodes")):
             if not (edits or rollouts or may_hold_settings):
                 return
@@ -59,7 +59,7 @@ class HeldWork:
                 edits = [edit for edit in edits if edit.policy not in names]
                 rollouts = [name for name in rollouts if name not in names]
                 yield from names
-                if holds_node(state, domain, subject, find_node_holds(state, domain, subject)):
+                if is_node_held(state, domain, subject):
                     yield subject
             yield None
 
@@ -126,10 +126,9 @@ def describe_holds(state: FederationState, names: Collection[str]) -> str:
     return f"holds {', and '.join(held)}, because it still lacks {' and '.join(missing)}"
 
 
-def _find_domains_with_held_state(state: FederationState) -> set[str]:
-    return {
-        stream.domain
+def _has_held_state(state: FederationState) -> bool:
+    return any(
+        stream.lane is Lane.STATE and state.received(stream) >= span[0]
         for hold in state.backlog_holds
         for stream, span in hold.spans.items()
-        if stream.lane is Lane.STATE and state.received(stream) >= span[0]
-    }
+    )

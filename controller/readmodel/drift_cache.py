@@ -26,7 +26,7 @@ from controller.fleet.assignment.report import (
     was_interrupted,
 )
 from controller.fleet.assignment.restore_holds import get_declared_content
-from controller.fleet.assignment.rules import id_or_empty
+from controller.fleet.assignment.rules import choose_first_revision, id_or_empty
 from controller.fleet.assignment.states import BROKEN_PHASES
 from controller.fleet.desired.change_rules import can_delay_changes, get_inherited_constraints
 from controller.fleet.drift_waivers import COMPONENTS_FIELD, MEASURED_FIELD, POLICY_FIELD
@@ -385,6 +385,7 @@ class DomainInputsCache:
             # A merged value can change, or become invalid, while the top-ranked write stays the same.
             write and len(siblings) > 1 and (write.raw, sorted(sibling.dot for sibling in siblings)),
             *map(id_or_empty, (history.current, history.target, history.stable, history.baseline)),
+            id_or_empty(choose_first_revision(history)),
             history.local_retries,
             bool(history.site),  # A site tests a revision even if it skips its waves elsewhere.
             [

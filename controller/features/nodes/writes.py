@@ -5,11 +5,12 @@ from typing import Any, NamedTuple
 
 from controller.auth.caller import Caller
 from controller.features.nodes.waits import NodeWaits
+from controller.fleet.assignment.backlog_holds import AWAITS_BACKLOG, is_node_held
 from controller.fleet.assignment.membership import move_assigned_node
 from controller.fleet.assignment.record import find_step_in_progress, read_assignment
 from controller.fleet.drift_waivers import check_waiver, with_waiver, without_waiver
 from controller.fleet.gauges.outbox import publish_reports
-from controller.fleet.state_view import StateView, timestamp
+from controller.fleet.state_view import StateView, committed_state, timestamp
 from controller.fleet.twin.connectivity import get_reported_until_ms
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.drift import DriftAnalyzer
@@ -95,6 +96,7 @@ class NodeWrites(ServicePart):
         def decide(context: WriteContext, location: LocatedNode) -> None:
             check_domain(context.proposal, target_domain)
             _check_not_updating(context.proposal, location)
+            _check_hold_follows(context.proposal, location, target_domain)
             freshness = get_current_freshness(self._replica)
             # The move copies only published reports, and a held gauge may violate the target domain's limits.
             publish_reports(context.proposal, [(location.placement.domain, location.subject)])
@@ -284,6 +286,19 @@ async def write_node(replica: Replica, change: NodeWrite, caller: Caller, *, wit
             NodeWaits(state_view, freshness, None).fill(reply.node, drift)
 
     return await write(replica, change.request, caller, change.domain, change.subject, change.decide, fill_reply)
+
+
+def _check_hold_follows(state_view: StateView, location: LocatedNode, target_domain: str) -> None:
+    """Raises `WrongState` if a move would copy held settings to a controller that cannot see their originals."""
+    state, domain = committed_state(state_view), location.placement.domain
+    get_controllers = state.authority.controllers_on_path
+    is_hold_visible = set(get_controllers(target_domain)[:1]).issubset(get_controllers(domain))
+    if not is_hold_visible and is_node_held(state_view, domain, location.subject):
+        raise WrongState(
+            f"cannot move {location.subject} to another controller while its settings are {AWAITS_BACKLOG}; retry "
+            "then, or lift the hold with `souverixctl command apply-desired --lift-hold`",
+            subject=location.subject,
+        )
 
 
 def _check_not_updating(state_view: StateView, location: LocatedNode) -> None:

@@ -130,8 +130,11 @@ def _explain_node(
     end_ms = max((wait.end_ms or 0 for wait in waits if wait.reason != drift_pb2.WAIT_REASON_SOAK), default=0)
     until = f" until {datetime.fromtimestamp(end_ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}" if end_ms else ""
     lasting_wait = next(filter(_needs_user, waits), None)
+    messages = [wait.message for wait in waits]
+    if lasting_wait and lasting_wait.group:
+        messages.append("repair the group, or accept an outage with `souverixctl rollout override --group`")
     return WaveWait(
-        example=f"{node}{'' if lasting_wait else until}, because {'; '.join(wait.message for wait in waits)}",
+        example=f"{node}{'' if lasting_wait else until}, because {'; '.join(messages)}",
         needs_user=lasting_wait is not None,
         remedy=f"to proceed, run `{lasting_wait.remedy}`" if lasting_wait and lasting_wait.remedy else "",
     )

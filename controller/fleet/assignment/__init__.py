@@ -14,5 +14,8 @@ node: it *pins* one revision of each policy, and the node receives the merge of 
 - `draining` undoes a step that has been withdrawn.
 - `differences` compares the assigned spec with what the node runs.
 - `membership` assigns revisions to new, retagged and moved nodes.
+- `unwanted_revisions` keeps aborted and undone revisions from spreading.
+- `lagging_sites` keeps an outdated revision from a node that arrives with a newer one.
+- `urgent_rollbacks` leaves frozen edits out of a rollback that ignores the freeze.
 - `redundancy_groups` decides whether a node's partners allow a change, and `permits` admits it.
 """

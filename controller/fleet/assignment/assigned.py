@@ -38,10 +38,10 @@ from functools import cache, cached_property, partial
 
 from controller.fleet.assignment.backlog_holds import (
     HeldEdit,
-    find_node_holds,
     find_rollback_holds,
     find_rollout_holds,
     holds_node,
+    is_node_held,
     iter_held_edits,
 )
 from controller.fleet.assignment.evidence import is_down
@@ -65,6 +65,7 @@ from controller.fleet.assignment.report import LatestReport, compute_spec_digest
 from controller.fleet.assignment.restore_holds import UnexplainedComponent, find_unexplained_components
 from controller.fleet.assignment.rules import choose_rollback, id_or_empty
 from controller.fleet.assignment.states import BROKEN_PHASES, UNAVAILABLE, UNSUCCESSFUL_PHASES, StepPhase
+from controller.fleet.assignment.unwanted_revisions import explain_unwanted_step, find_replacement_pin
 from controller.fleet.desired.change_rules import ConstraintLevel, get_inherited_constraints
 from controller.fleet.desired.effective import (
     EffectiveState,
@@ -473,20 +474,20 @@ class AssignedNode:
     @property
     def rendered(self) -> RenderedSpec:
         """The spec to deliver to the node, without the components that fail a safety check."""
-        return self._render(self.effective)
+        return self.render(self.effective)
 
     def effective_with(self, policy: str, revision: str) -> EffectiveState:
         """Returns the assigned state that the node would have with another revision of one policy."""
         return self._merge({policy: revision})
 
-    def effective_with_pins(self, pins: Mapping[str, str]) -> EffectiveState:
-        """Like `effective_with`, for any number of policies, which may be unstaged."""
-        staged_pins = {name: self.pinned_revision(name) for name in self.assignments.staged}
-        return self.assignments.merge(self.declaration, {**staged_pins, **pins}) if pins else self.effective
+    def merge_with(self, revisions: Mapping[str, str], declaration: NodeDeclaration | None = None) -> EffectiveState:
+        """Like `effective_with`, but for any policies, staged or not, and optionally with another override."""
+        pins = {name: self.pinned_revision(name) for name in self.assignments.staged}
+        return self.assignments.merge(declaration or self.declaration, {**pins, **revisions})
 
     def render_with(self, policy: str, revision: str) -> RenderedSpec:
         """Returns the spec that the node would have with another revision of one policy."""
-        return self._render(self.effective_with(policy, revision))
+        return self.render(self.effective_with(policy, revision))
 
     @property
     def blocker(self) -> str:
@@ -504,7 +505,7 @@ class AssignedNode:
         view, domain, subject = self.state_view, self.domain, self.subject
         if not committed_state(view).backlog_holds:
             return set()
-        if holds_node(view, domain, subject, find_node_holds(view, domain, subject)):
+        if is_node_held(view, domain, subject):
             return set(self.effective.desired.components)
         return {name for edit in self.assignments.get_held_edits() for name in self.list_held_components(edit)}
 
@@ -594,7 +595,8 @@ class AssignedNode:
             self._merge_cache[key] = self.assignments.merge(self.declaration, pins)
         return self._merge_cache[key]
 
-    def _render(self, effective: EffectiveState) -> RenderedSpec:
+    def render(self, effective: EffectiveState) -> RenderedSpec:
+        """Returns the spec that the node would have with a merged state."""
         supply_policy = self.assignments.supply_policy
         rendered = render(effective, self.report.actual, supply_policy, self.domain, self.unexplained_components)
         return rendered.withhold(self.find_invalid_components(effective))
@@ -827,7 +829,7 @@ class AssignedNode:
             and version not in (declared_versions[field], self.report.get_component_state(field.component).version)
         }
         # The same holds for a pending configuration in which another source replaces some of the policy's keys.
-        rendered_spec = self._render(new_state)
+        rendered_spec = self.render(new_state)
         merge_result = _MergeResult(new_state, rendered_spec.guarded)
         overridden_names.update(
             expected.name
@@ -845,7 +847,7 @@ class AssignedNode:
         """
         policy_statuses = NodePolicyStatuses(
             pending_unstaged_policies=self._find_pending_unstaged_policies(),
-            needs_reassignment=self.has_tags_to_record or self.find_lost_pin() is not None,
+            needs_reassignment=self.has_tags_to_record or bool(self.find_lost_pin() or find_replacement_pin(self)),
         )
         if self.unexplained_components:
             policy_statuses.held_changes = self.describe_held_changes()
@@ -914,7 +916,9 @@ class AssignedNode:
         if not status.holds_target:
             status.components.extend(component.name for component in self.find_components_to_update(policy, target))
             status.changes = bool(status.components or self.explain_held_update(policy, target))
-            status.blocker = self.explain_blocked_update(policy, target)
+            status.blocker = self.explain_blocked_update(policy, target) or explain_unwanted_step(
+                self, policy, target, list(status.components)
+            )
         if pinned_revision is not None and pinned_revision.is_aborted:
             previous_id = (find_step(self.record, policy) or Step()).previous_revision
             rollback_id = choose_rollback(history, pinned_revision, previous_id)
@@ -925,7 +929,7 @@ class AssignedNode:
             target_result, declared_components = assigned_merge, history.target.spec.components
             if pinned_id != target:
                 effective = self._merge({policy: target})
-                target_result = _MergeResult(effective, self._render(effective).guarded)
+                target_result = _MergeResult(effective, self.render(effective).guarded)
             status.guarded = next(
                 (reason for name, reason in target_result.guarded.items() if name in declared_components), ""
             )

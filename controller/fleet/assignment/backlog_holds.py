@@ -2,13 +2,14 @@
 
     the backlog has brought                             what waits
     a command                                           Its deliveries.
-    a node's override, tags, labels, pins or placement  All updates of that node.
+    a node's override, tags, labels, pins or placement  All updates of that node, and its jobs.
     a revision that nodes get without a step            Its components, on the nodes that it or its predecessor selects.
     any record of a staged policy or job                New steps of that rollout, except rollbacks to a revision that
                                                         is not held.
 
-An edit of a held value is held too. Everything else continues, including the commands that were issued below the
-interrupted link. An administrator can lift the holds for selected nodes, which a `BacklogLift` record then remembers.
+An edit of a held value is held too, and so is a move's copy. Everything else continues, including the commands that
+were issued below the interrupted link. An administrator can lift the holds for selected nodes, which a `BacklogLift`
+record then remembers.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -73,8 +74,23 @@ def is_command_held(state_view: StateView, domain: str, subject: str, node: str)
 
 
 def find_node_holds(state_view: StateView, domain: str, subject: str) -> set[BacklogHold]:
-    """Returns the holds that cover a node's own settings."""
-    return find_holds(state_view, (Key(domain, subject, aspect) for aspect in _NODE_ASPECTS))
+    """Returns the holds that cover a node's own settings.
+
+    A move copies the settings without their causal context, so the originals in the node's former domains count too.
+    """
+    state = committed_state(state_view)
+    former_domains = (
+        other
+        for other in (state.domains_of_subject.get(subject, ()) if state.backlog_holds else ())
+        if (placement := PLACEMENT.read(state_view, other, subject)) and placement.domain != other
+    )
+    domains = {domain, *former_domains}
+    return find_holds(state_view, (Key(name, subject, aspect) for name in domains for aspect in _NODE_ASPECTS))
+
+
+def is_node_held(state_view: StateView, domain: str, subject: str) -> bool:
+    """Returns whether a hold that has not been lifted covers a node's own settings."""
+    return holds_node(state_view, domain, subject, find_node_holds(state_view, domain, subject))
 
 
 class HeldEdit(NamedTuple):

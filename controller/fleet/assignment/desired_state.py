@@ -35,6 +35,7 @@ from souverix.agent.v1 import action_pb2
 from souverix.component_versions import is_downgrade
 from souverix.settings.applications import REMOVALS
 from souverix.v1 import artifact_pb2, attestation_pb2, command_pb2, drift_pb2
+from souverix.v1.node_pb2 import ComponentSpec
 
 #: The waits during which a node downloads the releases of a change, if it waits for its maintenance window.
 _PREFETCH_REASONS = (drift_pb2.WAIT_REASON_WINDOW, drift_pb2.WAIT_REASON_GROUP)
@@ -83,7 +84,7 @@ class DesiredStates:
         assigned_node = self.read_node(domain, node)
         if assigned_node.blocker:
             return action_pb2.ResolvedConfig()
-        return self._resolve(assigned_node, assigned_node.effective.desired.components, [])
+        return self._resolve(assigned_node, assigned_node.effective.desired.components, [], {})
 
     def action_for(self, domain: str, node: str, action: command_pb2.Action) -> action_pb2.ResolvedAction:
         """Returns a command's action as it is sent to a node.
@@ -119,7 +120,7 @@ class DesiredStates:
                 waiting_names = {name for wait in verdict.waits for name in wait.components or ()}
                 offers.append(change._replace(components=tuple(set(change.components or ()) - waiting_names)))
         if offers:
-            state = self._build_offer(assigned_node, offers, gate.now_ms)
+            state = self._build_offer(assigned_node, offers, gate)
         else:
             state = self._build_waiting_state(assigned_node, changes, waits)
         if find_group(self._state_view, assigned_node.assignments.group_rule, domain, node):
@@ -138,11 +139,18 @@ class DesiredStates:
             until_ms=min(filter(None, times_ms), default=None), awaits_report=awaits_report, waits=waits
         )
 
-    def _build_offer(self, node: AssignedNode, offers: Sequence[Change], now_ms: int) -> MaintainedState:
+    def _build_offer(self, node: AssignedNode, offers: Sequence[Change], gate: Gate) -> MaintainedState:
         """Builds the state that delivers the changes which the gate allows."""
         names = {name for offer in offers for name in offer.components or ()}
         steps = [offer.step for offer in reversed(offers) if offer.step is not None]
-        config, soaks = self._resolve(node, names, steps), check_soaks(node, now_ms)
+        limited_specs = {
+            name: spec
+            for offer in offers
+            if offer.step is not None
+            for name, spec in gate.find_limited_specs(node, offer.step).items()
+            if name in (offer.components or ())
+        }
+        config, soaks = self._resolve(node, names, steps, limited_specs), check_soaks(node, gate.now_ms)
         for name in soaks.interrupted.keys() & config.components.keys():
             config.components[name].interrupted_attempt = soaks.interrupted[name].attempt
         # A release has both a digest and a rejection only if it has no content for the node's platform.
@@ -154,7 +162,7 @@ class DesiredStates:
         # The safety checks depend on the node's report, so their result can change with the next report.
         has_withheld_components = not names.isdisjoint(node.rendered.guarded)
         awaits_report = is_platform_unsupported or has_withheld_components or is_changing(node.report)
-        may_meet_soak = any(soaks) or any(step.interrupts_soak for step in steps)
+        may_meet_soak = any(soaks) or any(step.interrupts_soak or step.is_urgent for step in steps)
         return MaintainedState(config, awaits_report=awaits_report or may_meet_soak)
 
     def serialize_upcoming_releases(
@@ -233,15 +241,23 @@ class DesiredStates:
         is_platform_known = upcoming or read_node_platform(self._state_view, domain, node.subject).architecture
         return state._replace(upcoming=upcoming, awaits_report=not is_platform_known)
 
-    def _resolve(self, node: AssignedNode, names: Collection[str], steps: list[Step]) -> action_pb2.ResolvedConfig:
-        """Builds the resolved spec for the named components, with the attempt ID and soak time of the latest step."""
+    def _resolve(
+        self, node: AssignedNode, names: Collection[str], steps: list[Step], limited_specs: Mapping[str, ComponentSpec]
+    ) -> action_pb2.ResolvedConfig:
+        """Builds the resolved spec for the named components, with the attempt ID and soak time of the latest step.
+
+        `limited_specs` replace the assigned specs.
+        """
         config = action_pb2.ResolvedConfig()
-        for name, spec in node.rendered.components.items():
+        for name, assigned_spec in node.rendered.components.items():
             if name in names:
+                spec = limited_specs.get(name, assigned_spec)
                 resolved_component = config.components[name]
                 resolved_component.target_version, resolved_component.updater = spec.target_version, spec.updater
                 # The guard's changes to a spec depend on the node's report, and must not look like an edit.
-                resolved_component.spec_digest = compute_spec_digest(node.effective.desired.components[name])
+                resolved_component.spec_digest = compute_spec_digest(
+                    limited_specs.get(name, node.effective.desired.components[name])
+                )
                 if spec.HasField("configuration"):
                     resolved_component.document.SetInParent()
                     resolved_component.document.MergeFrom(spec.configuration)

@@ -26,7 +26,7 @@ from controller.fleet.assignment.record import (
     update_earlier_writers,
     write_assignment,
 )
-from controller.fleet.assignment.rules import id_or_empty
+from controller.fleet.assignment.rules import choose_first_revision, id_or_empty
 from controller.fleet.desired.effective import PolicyAtRevision
 from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.history import histories_on_path
@@ -78,9 +78,9 @@ def reassign_if_retagged(node: AssignedNode) -> bool:
 
 
 def pin_stable(node: AssignedNode, policies: Iterable[str]) -> None:
-    """Pins the stable revision of each policy in the node's record."""
+    """Pins the stable revision of each policy in the node's record, or the revision that is undoing it."""
     for policy in policies:
-        node.pin(policy, id_or_empty(node.assignments.histories[policy].stable))
+        node.pin(policy, id_or_empty(choose_first_revision(node.assignments.histories[policy])))
 
 
 def move_assigned_node(

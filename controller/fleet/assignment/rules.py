@@ -34,6 +34,18 @@ def choose_revision(
     return pinned_id
 
 
+def choose_first_revision(history: PolicyHistory) -> Revision | None:
+    """Returns the revision for a node that joins a policy without a step: the stable revision, or its undo.
+
+    If the domain may not run the undo yet, the stable revision is pinned, but not delivered (`unwanted_revisions.py`).
+    """
+    stable = history.stable
+    undo = history.find_undo(stable) if stable else None
+    if undo is None or not undo.is_approved or undo.is_stopped_midway or undo.is_held_for_merge:
+        return stable
+    return undo if not history.site or undo.is_stable or undo.is_cleared_for_site else stable
+
+
 def choose_rollback(history: PolicyHistory, aborted: Revision, previous_id: str) -> str:
     """Returns the ID of the revision for a node whose pinned revision was aborted, or an empty string for none.
 

@@ -19,6 +19,7 @@ from controller.fleet.assignment.states import (
     StepObservation,
     StepPhase,
 )
+from controller.fleet.assignment.unwanted_revisions import find_replacement_pin
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import get_delivery, iter_command_records
 from controller.fleet.connectivity.schedule import max_connection_gap_ms
@@ -93,7 +94,7 @@ def advance_steps(
         tracking_since_ms: When this replica became the leader. No step times out within one timeout of it.
     """
     node = (assignments or Assignments(state_view, domain)).read_node(subject)
-    if reassign_if_retagged(node) or _recover_lost_pin(node):
+    if reassign_if_retagged(node) or _recover_lost_pin(node) or _replace_undone_pin(node):
         return StepProgress(node.record, is_changed=True, deadline_ms=None)
     return _StepTracker(node, now_ms, has_recent_heartbeat, find_nodes, tracking_since_ms).advance_all()
 
@@ -105,6 +106,15 @@ def _recover_lost_pin(node: AssignedNode) -> bool:
         return False
     node.pin(*lost_pin)
     return True
+
+
+def _replace_undone_pin(node: AssignedNode) -> bool:
+    """Replaces an undone pin that an idle node has never applied. Returns whether the record changed."""
+    if find_step_in_progress(node.record) or evidence.is_changing(node.report):
+        return False
+    if pin := find_replacement_pin(node):
+        node.pin(*pin)
+    return pin is not None
 
 
 def needs_tracking(outline: bytes, assignments: Assignments) -> bool:
@@ -462,7 +472,10 @@ class _StepTracker:
         node = self._node
         if is_taken_over(node.record, step) or self._is_undeliverable(step):
             return False
-        expected_states = node.expected_components(node.rendered, _get_component_names(step))
+        rendered = node.rendered
+        if limited_specs := self._gate.find_limited_specs(node, step):
+            rendered = rendered._replace(components={**rendered.components, **limited_specs})
+        expected_states = node.expected_components(rendered, _get_component_names(step))
         if comparable_specs(expected_states) == comparable_specs(step.components):
             return True
         if node.blocker or node.is_step_held(step):

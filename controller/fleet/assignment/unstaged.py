@@ -28,7 +28,7 @@ def find_lacking_components(
 
     `pins` are the revisions that the node is about to get instead of its pinned ones.
     """
-    specs, lacking_names = node.effective_with_pins(pins).desired.components, set()
+    specs, lacking_names = node.merge_with(pins).desired.components, set()
     for name in names:
         if name not in specs:
             continue
@@ -58,7 +58,7 @@ def list_other_specs(node: AssignedNode, policy: str, name: str, pins: Mapping[s
     assigned = node.assignments.revision(policy, node.pinned_revision(policy))
     earlier_ids = (other.id for other in history.revisions if assigned and history.is_older(other, assigned))
     spec, *other_specs = (
-        node.effective_with_pins(other_pins).desired.components.get(name, ComponentSpec())
+        node.merge_with(other_pins).desired.components.get(name, ComponentSpec())
         for other_pins in (pins, *({**pins, policy: revision_id} for revision_id in ("", *earlier_ids)))
     )
     return [other for other in other_specs if other != spec]

@@ -11,8 +11,10 @@ from controller.fleet.assignment.record import Step, find_step, get_replaced_rev
 from controller.fleet.assignment.redundancy_groups import find_touched_components
 from controller.fleet.assignment.rules import choose_rollback
 from controller.fleet.assignment.states import AWAITING_RESULT, UNAVAILABLE, StepPhase
+from controller.fleet.assignment.urgent_rollbacks import find_rollback_specs
 from controller.fleet.commands.messages import CommandForNodes
 from controller.fleet.rollouts.jobs import Job, read_job
+from souverix.v1.node_pb2 import ComponentSpec
 
 
 class ChangeKind(enum.Enum):
@@ -69,10 +71,11 @@ def propose_step(node: AssignedNode, policy: str, revision: str) -> Change:
     last_step = find_step(node.record, policy) or Step()
     names = tuple(component.name for component in node.find_components_to_update(policy, revision))
     has_slot = last_step.state in UNAVAILABLE
-    if not is_rollback(node, policy, node.pinned_revision(policy), revision, last_step.previous_revision):
+    if not is_rollback(node, policy, pinned_id := node.pinned_revision(policy), revision, last_step.previous_revision):
         kind = ChangeKind.STEP if names or has_slot else ChangeKind.PIN
     elif has_slot:
-        kind = ChangeKind.URGENT_ROLLBACK
+        is_separable = find_rollback_specs(node, policy, pinned_id, revision, names) is not None
+        kind = ChangeKind.URGENT_ROLLBACK if is_separable else ChangeKind.ROLLBACK
     else:
         kind = ChangeKind.ROLLBACK if names else ChangeKind.ROLLBACK_PIN
     return Change(kind, names, source=policy, revision=revision)
@@ -91,7 +94,7 @@ def describe_step(node: AssignedNode, step: Step) -> Change:
         if job is None or job.expire_ms != step.expire_time.ToMilliseconds():
             return Change(ChangeKind.JOB, None, Stage.RECORDED, step.source, step=step)
         return propose_job_step(job)._replace(stage=Stage.RECORDED, step=step)
-    if step.is_urgent and step.state != StepPhase.SOAKING.value:
+    if find_urgent_specs(node, step) is not None:
         kind = ChangeKind.URGENT_ROLLBACK
     elif is_rollback(node, step.source, get_replaced_revision(step), step.revision, step.revision):
         kind = ChangeKind.ROLLBACK
@@ -100,6 +103,16 @@ def describe_step(node: AssignedNode, step: Step) -> Change:
     is_pending = step.state in AWAITING_RESULT and not has_started(step, node.report)
     names = tuple(component.name for component in step.components)
     return Change(kind, names, Stage.RECORDED if is_pending else Stage.STARTED, step.source, step.revision, step)
+
+
+def find_urgent_specs(node: AssignedNode, step: Step) -> dict[str, ComponentSpec] | None:
+    """Returns `find_rollback_specs` for a step, or None if the step is not an urgent rollback."""
+    if not step.is_urgent or step.state == StepPhase.SOAKING.value:
+        return None
+    if step.state == StepPhase.STUCK.value:
+        return {}  # The rollback has left the node down, so an edit is the only repair.
+    names = (component.name for component in step.components)
+    return find_rollback_specs(node, step.source, get_replaced_revision(step), step.revision, names)
 
 
 def describe_command(node: AssignedNode, command: CommandForNodes, stage: Stage = Stage.PROPOSED) -> Change:

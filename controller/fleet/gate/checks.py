@@ -7,9 +7,10 @@ from collections.abc import Collection, Iterator
 from typing import Final
 
 from controller.fleet.assignment.attempts import find_attributed_policy
-from controller.fleet.assignment.backlog_holds import AWAITS_BACKLOG, holds_node, is_command_held
+from controller.fleet.assignment.backlog_holds import AWAITS_BACKLOG, holds_node, is_command_held, is_node_held
 from controller.fleet.assignment.differences import comparable_specs, find_differing_components, find_failed_components
 from controller.fleet.assignment.evidence import is_applying, is_down
+from controller.fleet.assignment.lagging_sites import iter_outdated_specs
 from controller.fleet.assignment.record import Step, find_step_in_progress
 from controller.fleet.assignment.redundancy_groups import REACHABLE_MODES, GroupWait, Touched, find_group, read_permit
 from controller.fleet.assignment.rules import id_or_empty
@@ -23,6 +24,7 @@ from controller.fleet.assignment.soaks import (
 )
 from controller.fleet.assignment.states import AWAITING_RESULT
 from controller.fleet.assignment.unstaged import find_lacking_components
+from controller.fleet.assignment.unwanted_revisions import find_unwanted_revisions
 from controller.fleet.commands.messages import get_command_subject
 from controller.fleet.desired.change_rules import (
     ConstraintLevel,
@@ -245,6 +247,21 @@ def check_replacement(case: Case) -> Iterator[Wait]:
             yield Wait(drift_pb2.WAIT_REASON_REPLACEMENT, "the job has expired or was deleted")
     elif change.step is not None and _is_replaced(case, change.step):
         yield Wait(drift_pb2.WAIT_REASON_REPLACEMENT, "the revision was undone or replaced")
+    elif change.components and (change.kind is ChangeKind.EDIT or change.source in case.node.assignments.staged):
+        yield from _check_unwanted_revisions(case)
+
+
+def _check_unwanted_revisions(case: Case) -> Iterator[Wait]:
+    """See `controller/fleet/assignment/unwanted_revisions.py`."""
+    change = case.change
+    for unwanted in find_unwanted_revisions(case.node, change.source, change.revision):
+        if unwanted.undo is None and unwanted.policy == change.source:
+            continue  # `check_abort` reports this.
+        wait = Wait(drift_pb2.WAIT_REASON_REPLACEMENT, unwanted.describe())
+        if undo := unwanted.undo:
+            remedy = "" if undo.is_approved else case.format_rollout_command("approve", source=unwanted.policy)
+            wait = wait._replace(author=undo.record.author, remedy=remedy)
+        yield from _limit_to(case, wait, unwanted.components)
 
 
 def _is_replaced(case: Case, step: Step) -> bool:
@@ -326,6 +343,14 @@ def check_guard(case: Case) -> Iterator[Wait]:
         yield Wait(drift_pb2.WAIT_REASON_GUARD, message)
 
 
+def check_site_lag(case: Case) -> Iterator[Wait]:
+    """See `controller/fleet/assignment/lagging_sites.py`."""
+    node, change = case.node, case.change
+    state = node.effective_with(change.source, change.revision) if case.is_next_step else node.effective
+    for name, message in iter_outdated_specs(node, state, change.components or (), case.now_ms):
+        yield from _limit_to(case, Wait(drift_pb2.WAIT_REASON_SITE_LAG, message), [name])
+
+
 def check_restore_hold(case: Case) -> Iterator[Wait]:
     """See `controller/fleet/assignment/restore_holds.py`."""
     node, change = case.node, case.change
@@ -355,6 +380,8 @@ def check_backlog_hold(case: Case) -> Iterator[Wait]:
         yield wait
     elif change.kind is not ChangeKind.JOB:
         yield from _limit_to(case, wait, node.find_backlog_held_components())
+    elif change.stage is Stage.PROPOSED and is_node_held(node.state_view, node.domain, node.subject):
+        yield wait  # The job may select the node only because of a held tag or label.
 
 
 def _is_rollout_held(case: Case) -> bool:

@@ -5,19 +5,24 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from controller.fleet.assignment.assigned import AssignedNode
+from controller.fleet.assignment.record import Step
 from controller.fleet.assignment.redundancy_groups import FindLabelledNodes, GroupStatuses
 from controller.fleet.desired.change_rules import NEVER_MS
 from controller.fleet.gate import checks
 from controller.fleet.gate.case import Case, Wait
-from controller.fleet.gate.changes import PINS, ROLLBACKS, Change, ChangeKind, Stage
+from controller.fleet.gate.changes import PINS, ROLLBACKS, Change, ChangeKind, Stage, describe_step, find_urgent_specs
 from controller.fleet.revisions.history import REVISION_ASPECTS
 from controller.fleet.state_view import StateView
 from federation.events import aspects
 from federation.events.identifiers import Aspect
 from souverix.v1 import drift_pb2
+from souverix.v1.node_pb2 import ComponentSpec
 
 #: How often to recheck a constraint on the battery charge or the connectivity, which can change without a commit.
 CONSTRAINT_RECHECK_MS: Final = 60_000
+
+#: Any upstream event can end a site's lag, so it is rechecked as often.
+_POLLED_REASONS: Final = (drift_pb2.WAIT_REASON_CONSTRAINT, drift_pb2.WAIT_REASON_SITE_LAG)
 
 
 class StepEffect(enum.Enum):
@@ -110,12 +115,14 @@ RULES: Final[dict[drift_pb2.WaitReason, Rule]] = {
     ),
     drift_pb2.WAIT_REASON_REPLACEMENT: Rule(
         checks.check_replacement,
-        frozenset({_K.STEP, _K.JOB}),
+        frozenset({_K.STEP, _K.EDIT, _K.JOB}),
         Stage.RECORDED,
         StepEffect.WITHDRAWS,
-        "A newer revision gives the step's components another spec, or the job has expired or was deleted.",
-        "nothing",
-        domain_aspects=_DECISIONS,
+        "A newer revision gives the step's components another spec, the change would install values that an abort or "
+        "an undo takes back, or the job has expired or was deleted.",
+        "the node's next revision",
+        (aspects.DESIRED_STATE, *_PROGRESS),
+        _DECISIONS,
     ),
     drift_pb2.WAIT_REASON_RELEASE: Rule(
         checks.check_release,
@@ -143,6 +150,16 @@ RULES: Final[dict[drift_pb2.WaitReason, Rule]] = {
         "The change has arrived with an incomplete sync backlog or bundle.",
         "the rest of it, or `command apply-desired --lift-hold`",
         (aspects.BACKLOG_LIFT,),
+    ),
+    drift_pb2.WAIT_REASON_SITE_LAG: Rule(
+        checks.check_site_lag,
+        frozenset({_K.STEP, _K.EDIT}),
+        Stage.PROPOSED,
+        StepEffect.NONE,
+        "The node has arrived with a version or configuration that may come from a newer revision of its policy.",
+        "that revision, newer data from the policy's domain, an override, or the site's own policy",
+        (aspects.PLACEMENT, aspects.DESIRED_STATE, *_PROGRESS),
+        _DECISIONS,
     ),
     drift_pb2.WAIT_REASON_GUARD: Rule(
         checks.check_guard,
@@ -313,12 +330,20 @@ class Gate:
         """Returns every reason why a change may not start on a node now."""
         return _run_checks(Case(node, change, self.now_ms, self.groups, has_link=self._has_links))
 
+    def find_limited_specs(self, node: AssignedNode, step: Step) -> dict[str, ComponentSpec]:
+        """Returns the specs that a step delivers instead of the assigned ones, because only a rollback may start."""
+        if not (specs := find_urgent_specs(node, step)):
+            return {}
+        waits = self.find_waits(node, describe_step(node, step)._replace(kind=ChangeKind.ROLLBACK))
+        rules = (RULES[wait.reason] for wait in waits if wait.reason != drift_pb2.WAIT_REASON_OFFLINE)
+        return specs if any(ChangeKind.URGENT_ROLLBACK not in rule.stops for rule in rules) else {}
+
     def judge(self, node: AssignedNode, change: Change) -> Verdict:
         """Like `find_waits`, but also says when to ask again."""
         case = Case(node, change, self.now_ms, self.groups, has_link=self._has_links)
         waits = _run_checks(case)
         times_ms = [wait.end_ms for wait in waits]
-        if any(wait.reason == drift_pb2.WAIT_REASON_CONSTRAINT for wait in waits):
+        if any(wait.reason in _POLLED_REASONS for wait in waits):
             times_ms.append(self.now_ms + CONSTRAINT_RECHECK_MS)
         if change.kind in RULES[drift_pb2.WAIT_REASON_FREEZE].stops:
             times_ms += (case.restrictions.exception_end_ms, change.job.expire_ms if change.job else None)

@@ -38,7 +38,6 @@ from controller.fleet.revisions.branches import (
     read_branches,
 )
 from controller.fleet.revisions.decisions import RolloutId, read_decisions, read_local_decisions
-from controller.fleet.revisions.holds import read_fields
 from controller.fleet.revisions.inheritance import add_holds, inherit_decisions
 from controller.fleet.revisions.local_stops import add_local_stops
 from controller.fleet.revisions.revision import Revision
@@ -245,6 +244,53 @@ class PolicyHistory:
             for revision in self.revisions
         )
 
+    def find_undo(self, revision: Revision) -> Revision | None:
+        """Returns the newest revision that undoes `revision`, or None. It may still await approval.
+
+        An undo restores content from before `revision`. Contents are compared, so that an approved revert in Git counts
+        like `rollout undo`. For example, with the versions in the order of their revisions:
+
+            1.0, 2.0, 1.0           2.0 is undone.
+            1.0, 2.0, 3.0, 2.0      3.0 is undone, and 1.0 is not.
+            1.0, 2.0, 1.0, 2.0      Nothing is undone by an edit, which tries 2.0 again. `rollout undo` undoes 1.0.
+        """
+        if revision.id not in self._undos:
+            self._undos[revision.id] = self._search_undo(revision)
+        return self._undos[revision.id]
+
+    @cached_property
+    def _undos(self) -> dict[str, Revision | None]:
+        return {}
+
+    @cached_property
+    def _contents(self) -> list[bytes]:
+        """A digest of each revision's rolled-out fields."""
+        return [spec_digest(with_snapshot(PolicySpec(), revision.spec)) for revision in self.revisions]
+
+    def _search_undo(self, revision: Revision) -> Revision | None:
+        position = next((index for index, other in enumerate(self.revisions) if other.id == revision.id), 0)
+        if not position:
+            return None
+        entries, own = list(zip(self.revisions, self._contents, strict=True)), self._contents[position]
+        newer, origin = entries[:position], max(index for index, content in enumerate(self._contents) if content == own)
+        reverts = {content for other, content in entries[origin + 1 :] if not (other.is_aborted or other.is_deletion)}
+        new_contents = {content for other, content in newer if not (other.is_undo or other.is_retry)}
+        new_contents.difference_update(self._contents[position:])
+        undos = {content for other, content in newer if other.is_undo} - new_contents
+        # An abort returns all nodes to the target, whatever came between the two.
+        is_restored = self.target is not self.offered and self.target is self.revisions[position]
+        for other, content in newer:
+            if other.is_aborted or other.is_loser or other.is_sidelined or other.id in revision.concurrent_ids:
+                continue
+            if not other.is_approved:
+                if other is self.latest and content != own and content in undos:
+                    return other
+            elif content == own or is_restored:
+                return None
+            elif content in undos or content in reverts:
+                return other
+        return None
+
     def is_ahead_of_target(self, revision: Revision) -> bool:
         """Returns whether a node keeps `revision` instead of returning to the target.
 
@@ -418,23 +464,14 @@ def _hold_target_for_merge(history: PolicyHistory) -> PolicyHistory:
 
 
 def _pause_undone_target(history: PolicyHistory) -> PolicyHistory:
-    """Pauses a site's target while a withheld revision deletes the policy or restores earlier content.
-
-    Contents are compared, so that a revert in Git counts like `rollout undo`.
-    """
+    """Pauses a site's target while a withheld revision deletes the policy or undoes the target."""
     withheld, target = history.withheld, history.target
     if withheld is None or target is None or not target.is_staged:
         return history
-    revisions = list(history.revisions)
-    position, content = revisions.index(target), read_fields(target.spec)
-    earlier_contents = [read_fields(revision.spec) for revision in revisions[position + 1 :]]
-    is_undone = read_fields(withheld.spec) != content and any(
-        (fields := read_fields(revision.spec)) != content and fields in earlier_contents
-        for revision in revisions[:position]
-        if revision.is_approved and not (revision.is_aborted or revision.is_loser)
-    )
-    if not (is_undone or withheld.is_deletion):
+    if not (withheld.is_deletion or history.find_undo(target)):
         return history
+    revisions = list(history.revisions)
+    position = revisions.index(target)
     pause = RolloutStop(
         reason=f"revision {target.id} is being undone", principal=f"controller:{history.owner}", domain=history.owner
     )

@@ -76,12 +76,20 @@ def _iter_spec_delays(drift: NodeDrift, changes: Sequence[PendingChange]) -> Ite
                 and (names or item.is_assigned or item.field in drift.undelivered_fields)
             ]
             if fields or is_guarded:
-                message = wait.message if names else f"the change is waiting: {wait.message}"
+                message = _describe_spec_wait(wait)
                 yield DriftDelay(reason=reason, message=message, fields=fields)
                 unexplained_fields = [field for field in unexplained_fields if field not in fields]
     if unexplained_fields:
         message = "the change has not reached this node yet"
         yield DriftDelay(reason=drift_pb2.DELAY_REASON_ROLLOUT, message=message, fields=unexplained_fields)
+
+
+def _describe_spec_wait(wait: Wait) -> str:
+    if wait.reason == drift_pb2.WAIT_REASON_SOAK:
+        return f"the change is {wait.message}"
+    if wait.group is not None:
+        return f"the change is waiting for redundancy group {wait.group.group.name}: {wait.message}"
+    return wait.message if wait.components else f"the change is waiting: {wait.message}"
 
 
 def _iter_revision_delays(drift: NodeDrift, steps: Sequence[PendingChange]) -> Iterator[DriftDelay]:

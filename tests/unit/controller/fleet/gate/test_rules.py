@@ -39,8 +39,10 @@ MATRIX = """
 ASSIGNMENT    x    x     x       x       x     x    x    .       .        .            .          .
 APPROVAL      x    x     .       .       .     .    x    .       .        .            .          .
 ABORT         x    x     .       .       .     .    x    .       .        .            .          .
-PAUSE         x    x     .       .       .     .    x    .       .        .            .          .
-REPLACEMENT   x    .     .       .       .     .    x    .       .        .            .          .
+PAUSE         x    x     .       .       .     x    x    .       .        .            .          .
+BRAKE         .    .     .       .       .     x    .    .       .        .            .          .
+REPLACEMENT   x    .     .       .       .     x    x    .       .        .            .          .
+SITE_LAG      x    .     .       .       .     x    .    .       .        .            .          .
 RELEASE       x    x     .       .       .     .    .    .       .        .            .          .
 RESTORE_HOLD  x    x     x       x       x     x    .    .       .        .            .          .
 BACKLOG_HOLD  x    x     x       x       x     x    x    x       x        x            x          x
