@@ -131,12 +131,14 @@ def _explain_node(
     until = f" until {datetime.fromtimestamp(end_ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}" if end_ms else ""
     lasting_wait = next(filter(_needs_user, waits), None)
     messages = [wait.message for wait in waits]
+    # No exception lifts observe-only mode, so the general advice does not apply.
+    remedy = next((wait.remedy for wait in waits if wait.reason == drift_pb2.WAIT_REASON_OBSERVE_ONLY), "")
     if lasting_wait and lasting_wait.group:
         messages.append("repair the group, or accept an outage with `souverixctl rollout override --group`")
     return WaveWait(
         example=f"{node}{'' if lasting_wait else until}, because {'; '.join(messages)}",
         needs_user=lasting_wait is not None,
-        remedy=f"to proceed, run `{lasting_wait.remedy}`" if lasting_wait and lasting_wait.remedy else "",
+        remedy=remedy and f"to proceed, run `{remedy}`",
     )
 
 

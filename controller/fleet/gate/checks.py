@@ -317,7 +317,7 @@ def check_soak(case: Case) -> Iterator[Wait]:
         soaks = [soak] if soak and soak.component not in check_soaks(node, now_ms).interrupted else []
     for soak in soaks:
         wait = Wait(drift_pb2.WAIT_REASON_SOAK, f"waiting for {soak.describe()}", end_ms=soak.end_ms or None)
-        yield from _limit_to(case, wait, [soak.component])
+        yield wait._replace(components=frozenset({soak.component})) if change.kind is ChangeKind.EDIT else wait
 
 
 def check_failure(case: Case) -> Iterator[Wait]:

@@ -108,6 +108,8 @@ class AtRest:
 
     def _is_true(self, twin: Twin, delay: drift_pb2.DriftDelay) -> bool:
         rollouts = self._rollouts
+        if delay.reason == drift_pb2.DELAY_REASON_BLOCKED and "failed update" in delay.message:
+            return twin.node.has_failed
         if delay.reason == drift_pb2.DELAY_REASON_BLOCKED:
             return (
                 rollouts.groups.awaits_partner(twin.node)

@@ -3,7 +3,7 @@
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from controller.features.rollouts.counts import FAILED, NODE_STATES, count_nodes
 from controller.features.rollouts.engine import RolloutDecision
@@ -397,15 +397,34 @@ class Checks:
                     node.note_soaked(step.id)
 
     def node_created(self, proposal: Proposal, domain: str, node: Node) -> None:
-        """I34: a new node is assigned exactly the stable revisions that its controller knows."""
+        """I34: a new node is assigned exactly the stable revisions that its controller knows, or their undos."""
         rollouts = self._rollouts
         declaration = rollouts.declaration(proposal, domain, node)
         assignments = Assignments(proposal, domain)
         known = (edit for edit in rollouts.edits if edit.name in assignments.histories)
         stable = {p: revision.id for p in known if (revision := read_policy_history(proposal, *p, domain).stable)}
         pins = rollouts.pins(assignments.read_node(node.subject))
+        for policy, revision in list(stable.items()):
+            edits = rollouts.edits[policy]
+            undos = [name for name in edits if self._undoes(policy, name, revision)]
+            if (pin := pins.get(policy)) in undos:
+                stable[policy] = pin
+            elif pin is None and any(not declaration.is_selected(policy, edits[name].spec) for name in undos):
+                del stable[policy]
         assigned, expected = (declaration.merge(rollouts.specs(revisions)) for revisions in (pins, stable))
         require(assigned == expected, "I34", f"the new node {node.name} gets {assigned}, not {expected}")
+
+    def _undoes(self, policy: Policy, revision: str, stable: str) -> bool:
+        """Returns whether an approved revision restores content from before `stable`, or repeats an undo."""
+        edits, generation = self._rollouts.edits[policy], parse_generation(stable)
+        if not (edits[revision].may_run and parse_generation(revision) > generation):
+            return False
+        content = _read_content(edits[revision])
+        return any(
+            _read_content(edit) == content
+            for name, edit in edits.items()
+            if parse_generation(name) < generation or (policy, name) in self._rollouts.users.undos
+        )
 
     def node_moving(self, state: FederationState, node: Node) -> None:
         """Records the commands whose steps must move with a node."""
@@ -427,7 +446,13 @@ class Checks:
         for name, part in sorted(delivered.components.items()):
             component, values = node.components[name], values_of(part.target_version, part.document, part.updater)
             described = f"{node.name} runs {name} {component.values} and is sent {values}"
-            require(values == assigned.get(name), "I26", f"{described}, not {assigned.get(name)}")
+            # A rollback during a freeze leaves out later edits, and so may only return to what the component has run.
+            is_rollback = any(
+                step.is_urgent and step.id == delivered.terms.attempt for step in assigned_node.record.steps
+            )
+            earlier_values = ({VERSION: 0}, *(target for restarted, target in node.restarts if restarted == name))
+            is_return = is_rollback and any(values.items() <= earlier.items() for earlier in earlier_values)
+            require(values == assigned.get(name) or is_return, "I26", f"{described}, not {assigned.get(name)}")
             require(VERSION in values or not component.version_was_declared, "I26", f"{described}, which are leftovers")
             if exists(state, ROOT, f"artifacts/{name}"):
                 require(
@@ -447,6 +472,12 @@ class Checks:
         for other in node.commands:
             was_known = other in known[command_id, node] or command_id in known[other, node]
             require(self.jobs[other] != job or not was_known, "I28", f"{node.name} runs {job} again")
+
+
+def _read_content(edit: Edit) -> Any:
+    """Returns what a revision rolls out."""
+    spec = edit.spec
+    return spec and (dict(spec.components), list(spec.tags), spec.priority, spec.enforced, spec.configuration_mode)
 
 
 def _find_lead(owner: str, node: AssignedNode) -> str:

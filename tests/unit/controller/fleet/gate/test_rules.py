@@ -10,6 +10,8 @@ from controller.fleet.commands.messages import command_from_record
 from controller.fleet.gate.changes import ROLLBACKS, Change, ChangeKind, Stage
 from controller.fleet.gate.rules import RULES, Gate
 from controller.fleet.revisions import decisions
+from controller.fleet.revisions.brakes import draft_brake, read_brake
+from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.rollouts.jobs import read_job
 from controller.fleet.state_view import timestamp
 from federation.events import aspects
@@ -98,11 +100,13 @@ class Situation:
 
     def _stop(self, *, abort: bool) -> None:
         self.site.control("ABORT" if abort else "PAUSE")
+        if job := read_job(self.site.root.state, JOB):
+            self._stop_directly(job.rollout, "a", abort=abort)
+
+    def _stop_directly(self, rollout: decisions.RolloutId, domain: str, *, abort: bool) -> None:
         root = self.site.root
-        if (job := read_job(root.state, JOB)) is None:
-            return
         key, body = decisions.draft_stop(
-            root.state, job.rollout, "a", cause="test", reason="", abort=abort, principal=USER, now_ms=root.now_ms
+            root.state, rollout, domain, cause="test", reason="", abort=abort, principal=USER, now_ms=root.now_ms
         )
         self.site.submit(lambda proposal: proposal.write(*key, body, principal=USER))
 
@@ -123,11 +127,25 @@ class Situation:
         self._stop(abort=True)
 
     def pause(self) -> None:
+        self.site.edit({"sip": component_spec(port=1)}, "ports", strategy=None)
+        self._stop_directly(self.site.history("ports").current.rollout, ROOT, abort=False)
         self._stop(abort=False)
+
+    def brake(self) -> None:
+        self.site.edit({"sip": component_spec(port=1)}, "ports", strategy=None)
+        brake = read_brake(self.site.root.state, read_policy_history(self.site.root.state, ROOT, "ports", "a"))
+        key, body = draft_brake(brake, "test", USER, self.site.root.now_ms)
+        self.site.submit(lambda proposal: proposal.write(*key, body, principal=USER))
+
+    def site_lag(self) -> None:
+        """The node has arrived with 3.0, which the latest revision declares, but is assigned 1.0 and offered 2.0."""
+        self.site.edit(V3)
+        self.site.report(V3, was_delivered=True)
 
     def replacement(self) -> None:
         self._start_step()
-        self.site.edit(V3)
+        self.site.promote()
+        self.site.control("UNDO")
         self.site.write(aspects.EXISTENCE, records_pb2.Existence(exists=False), "jobs/reindex")
 
     def release(self) -> None:
@@ -257,4 +275,4 @@ def test_a_step_is_withdrawn_unless_the_node_has_started_it(
     site.follow()
     site.follow(REACTION_MS)
 
-    assert dict(site.node.effective.desired.components) == (V2 if has_started else V1)
+    assert site.node.effective.desired.components["sip"].target_version == ("2.0" if has_started else "1.0")
