@@ -69,7 +69,7 @@ from controller.nodelink.command_results import prepare_result
 from controller.nodelink.incidents import is_isolated
 from controller.nodelink.link import MAX_ID_LENGTH, Link
 from controller.nodelink.links import Links
-from controller.nodelink.permits import PERMITS_PER_COMMIT
+from controller.nodelink.permits import PERMITS_PER_COMMIT, find_running_changes
 from controller.nodelink.session_states import SessionState
 from controller.replica.journal import Journal
 from controller.replica.recovery import POLL_INTERVAL_S
@@ -162,6 +162,8 @@ class Dispatcher:
     def on_result(self, link: Link, result: nodelink_pb2.CommandResult) -> None:
         """Queues a node's command result, or its notice about a command, for processing."""
         target = DeliveryTarget(link.domain, result.command_id, link.node)
+        if link.running_changes and result.reason != RUNNING:
+            link.running_changes -= {result.command_id}
         if result.state == command_pb2.DELIVERY_STATE_DISPATCHED:
             self._on_notice(link, target, result)
             return
@@ -455,7 +457,8 @@ class Dispatcher:
 
         def draft(proposal: Proposal, targets: list[DeliveryTarget]) -> list[DeliveryTarget]:
             gate = Gate(proposal, groups.find_nodes, self._clock.now_ms(), has_links=True)
-            drafter, desired_states, decided = PermitDrafter(proposal, gate), DesiredStates(proposal), []
+            drafter = PermitDrafter(proposal, gate, partial(find_running_changes, self._links))
+            desired_states, decided = DesiredStates(proposal), []
             for domain, command_id, node in targets:
                 write = proposal.winner(Key(domain, get_command_subject(command_id), COMMAND))
                 if write is None:
@@ -488,6 +491,10 @@ class Dispatcher:
         if isinstance(effect, SendCommand):
             _add_held_components(frame.command, self._replica.state, effect.target)
             _fill_command_frame(frame.command, effect, self._clock.now_ms())
+            if link.supports_start_deadlines and effect.command.action.restart.component:  # Only this has a hook.
+                node = desired_states.read_node(link.domain, link.node)
+                if deadline_ms := self._gate.find_deadline_ms(node, describe_command(node, effect.command)):
+                    set_time(frame.command.start_deadline, deadline_ms)
             frame.command.traceparent = self._traces.record_send(
                 effect.target, effect.command.traceparent, effect.attempt
             )

@@ -6,12 +6,14 @@ A node receives its desired state when its session is unlocked and whenever that
 
 import asyncio
 from collections.abc import Callable, Iterator
+from copy import deepcopy
 
 from controller.fleet.assignment.desired_state import DesiredStates, MaintainedState
 from controller.fleet.assignment.permits import find_recheck_ms
 from controller.fleet.assignment.redundancy_groups import read_permit
 from controller.fleet.assignment.report import read_latest_report
 from controller.fleet.gate import rules
+from controller.fleet.state_view import set_time
 from controller.fleet.supply.config_files import add_labels
 from controller.fleet.supply.pin_rotations import collect_pin_rotations
 from controller.nodelink.link import Link
@@ -65,7 +67,7 @@ class DriftCorrector:
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
         self._nodes: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
         self._desired_states = DesiredStates(replica.state)
-        self._permits = PermitKeeper(replica)
+        self._permits = PermitKeeper(replica, links)
         #: Domains with subtree-wide changes whose nodes have not been enqueued yet.
         self._changed_domains: set[str] = set()
         #: By node, the content of desired states that are only waiting for a maintenance window. The consumer removes
@@ -86,7 +88,7 @@ class DriftCorrector:
         """Sends desired states until cancelled."""
         self._nodes.clear()
         self.withheld.clear()
-        self._permits = PermitKeeper(self._replica)
+        self._permits = PermitKeeper(self._replica, self._links)
         # After an event log rollback, the desired state is stale until recovery completes. No event signals that, so
         # poll.
         while not self._replica.steady_clock.has_recovered():  # noqa: ASYNC110
@@ -106,7 +108,7 @@ class DriftCorrector:
                         if node_link is not None and _is_ready(node_link):
                             self._send_rotations(node_link)
                             target = self._desired_states.maintained_state(node_link.domain, node, gate)
-                            config = target.apply
+                            config = _add_deadlines(target) if node_link.supports_start_deadlines else target.apply
                             state = self._replica.state
                             add_labels(state, node_link.domain, f"nodes/{node}", config)
                             self._secrets.add_to(config, node_link)
@@ -130,7 +132,7 @@ class DriftCorrector:
                 ]
                 await record_planned_updates(journal, self._replica.state, self._desired_states, planned_applies)
                 for link, desired_config in to_send:
-                    _send_desired_state(link, desired_config)
+                    _send_desired_state(link, desired_config, self._replica.steady_clock.now_ms())
                     link.awaits_desired_state = link.node in self._permits.pending
                 if self._permits.is_due(is_idle=self._nodes.is_idle):
                     await self._commit_permits(journal)
@@ -203,10 +205,25 @@ def _is_ready(link: Link) -> bool:
     return link.session.state is SessionState.LIVE and not link.awaits_first_report
 
 
-def _send_desired_state(link: Link, desired_config: action_pb2.ResolvedConfig) -> None:
+def _add_deadlines(target: MaintainedState) -> action_pb2.ResolvedConfig:
+    """Returns the spec with its deadlines. They are points in time, so its digest stays the same while time passes."""
+    if not (target.start_deadlines_ms or target.command_deadlines_ms):
+        return target.apply
+    config = deepcopy(target.apply)
+    for name, deadline_ms in target.start_deadlines_ms.items():
+        set_time(config.start_deadlines[name], deadline_ms)
+    for command_id, deadline_ms in target.command_deadlines_ms.items():
+        set_time(config.command_deadlines[command_id], deadline_ms)
+    return config
+
+
+def _send_desired_state(link: Link, desired_config: action_pb2.ResolvedConfig, now_ms: int) -> None:
     """Sends a node its desired state, unless the node already has it."""
     link.awaits_desired_state = False
     digest = desired_state_digest(desired_config)
     if digest != link.desired_state:
         link.desired_state = digest
-        link.send(nodelink_pb2.ConnectResponse(desired_state=desired_config))
+        frame = nodelink_pb2.ConnectResponse(desired_state=desired_config)
+        if desired_config.start_deadlines or desired_config.command_deadlines:
+            set_time(frame.send_time, now_ms)
+        link.send(frame)

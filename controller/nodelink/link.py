@@ -113,6 +113,8 @@ class Link:
         self.supports_replicas = False
         #: Whether the agent accepts tunnel requests.
         self.supports_tunnels = False
+        #: Whether the agent accepts start deadlines. A 0.1.0 agent rejects a desired state that has any.
+        self.supports_start_deadlines = False
         #: The node's authenticated public key for secret encryption, or empty if it has none.
         self.encryption_key = b""
         #: The agent's CAs when it connected (None if it does not accept updates), and the trust bundle last sent to it.
@@ -149,6 +151,8 @@ class Link:
         self.applied_specs = 0
         #: IDs of the commands that the agent had when it connected. Cleared once the dispatcher has read them.
         self.held_commands: frozenset[str] = frozenset()
+        #: IDs of the commands that may have been changing the node when it connected, until it reports their end.
+        self.running_changes: frozenset[str] = frozenset()
         #: The maximum interval between scheduled connections, or 0 if the agent is permanently connected.
         self.connect_interval_s = 0.0
         #: When the agent was last allowed to disconnect, and when its next connection is due.
@@ -222,8 +226,12 @@ class Link:
         """Records which commands, desired state and key rotations the agent has, so that they are not resent."""
         command_ids = hello.held_commands[:MAX_HELD_COMMANDS]
         self.held_commands = frozenset(command_id[:MAX_ID_LENGTH] for command_id in command_ids)
+        if hello.HasField("running_changes"):
+            command_ids = hello.running_changes.command_ids[:MAX_HELD_COMMANDS]
+        self.running_changes = frozenset(command_id[:MAX_ID_LENGTH] for command_id in command_ids)
         digest = hello.desired_state_digest[:MAX_ID_LENGTH]
         self.desired_state = (digest or None) if hello.has_desired_state else b""
+        self.supports_start_deadlines = hello.supports_start_deadlines
         self.upcoming = b"" if hello.supports_upcoming else None
         if hello.HasField("pin_rotations_digest"):
             self.pin_rotations = hello.pin_rotations_digest[:MAX_ID_LENGTH]
@@ -236,7 +244,7 @@ class Link:
             message = f"send queue is full ({MAX_OUTBOX_FRAMES} frames): the agent is reading too slowly"
             self.close(nodelink_pb2.LINK_END_UNSPECIFIED, "too_slow", message)
             return False
-        if frame.HasField("command") or frame.heartbeat_ack.nonce:
+        if frame.HasField("command") or frame.HasField("send_time") or frame.heartbeat_ack.nonce:
             frame.link_age.FromMilliseconds(int((time.monotonic() - self._opened_s) * 1000))
         self._outbox.append(frame)
         self._wake_sender.set()

@@ -12,6 +12,8 @@ from controller.fleet.assignment.desired_state import DesiredStates, MaintainedS
 from controller.fleet.assignment.permits import PermitDrafter, is_permit_outdated
 from controller.fleet.gate.rules import Gate
 from controller.nodelink.link import Link
+from controller.nodelink.links import Links
+from controller.nodelink.session_states import SessionState
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.replica.retrying_commits import commit
@@ -26,11 +28,19 @@ PERMITS_PER_COMMIT: Final = 16
 MAX_BATCH_DELAY_S: Final = 0.5
 
 
+def find_running_changes(links: Links, node: str) -> frozenset[str] | None:
+    """Implements `FindRunningChanges`."""
+    link = links.get(node)
+    if link is None or link.session.state is not SessionState.LIVE or link.awaits_first_report:
+        return None
+    return link.running_changes
+
+
 class PermitKeeper:
     """Tracks the nodes whose permit must change, and the nodes that wait for their group, for one leadership term."""
 
-    def __init__(self, replica: Replica) -> None:
-        self._replica = replica
+    def __init__(self, replica: Replica, links: Links) -> None:
+        self._replica, self._links = replica, links
         #: The links whose node needs a permit or can return it, by node ID.
         self.pending: dict[str, Link] = {}
         self._next_commit_s = 0.0
@@ -42,7 +52,8 @@ class PermitKeeper:
 
         Returns whether the node waits for a permit or for its partners.
         """
-        if is_permit_outdated(self._replica.state, link.domain, link.node, target.group_changes or {}, now_ms):
+        changes = target.group_changes or {}
+        if is_permit_outdated(self._replica.state, link.domain, link.node, changes, now_ms, link.running_changes):
             self.pending[link.node] = link
         return self._watch_partners(link.node, target) or link.node in self.pending
 
@@ -79,7 +90,8 @@ class PermitKeeper:
         """Evaluates the nodes again, because their records may have changed since `review`."""
         replica = self._replica
         gate = Gate(proposal, replica.nodes.groups.find_nodes, replica.steady_clock.now_ms(), has_links=True)
-        desired_states, drafter = DesiredStates(proposal), PermitDrafter(proposal, gate)
+        desired_states = DesiredStates(proposal)
+        drafter = PermitDrafter(proposal, gate, partial(find_running_changes, self._links))
         for link in links:
             target = desired_states.maintained_state(link.domain, link.node, gate)
             if target.group_changes is not None:

@@ -54,6 +54,7 @@ from souverix.node.work.pins import OfferedRotations
 from souverix.node.work.prefetch import Prefetcher
 from souverix.node.work.received_secrets import ReceivedSecrets
 from souverix.node.work.reporter import Reporter
+from souverix.node.work.targets import convert_deadlines
 from souverix.payloads.download import download
 from souverix.tasks import first_done
 from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
@@ -357,9 +358,12 @@ class Agent:
             case "command":
                 self._commands.receive(frame.command, delay_s)
             case "desired_state":
-                self._commands.receive_postponed(frame.desired_state.postponed_command)
-                frame.desired_state.ClearField("postponed_command")
-                self._applier.receive(frame.desired_state)
+                desired_state, controller_now_s = frame.desired_state, frame.send_time.ToMilliseconds() / 1000 + delay_s
+                self._commands.receive_postponed(desired_state.postponed_command)
+                self._commands.receive_deadlines(convert_deadlines(desired_state.command_deadlines, controller_now_s))
+                desired_state.ClearField("postponed_command")
+                desired_state.ClearField("command_deadlines")
+                self._applier.receive(desired_state, controller_now_s)
             case "upcoming":
                 self._prefetcher.receive(frame.upcoming)
             case "pin_rotations":
@@ -452,10 +456,12 @@ class Agent:
             public_key=self._identity.public_key,
             agent_instance_id=self.agent_instance_id,
             held_commands=self._ledger.list_outstanding_ids(),
+            running_changes=nodelink_pb2.RunningChanges(command_ids=self._commands.list_running_changes()),
             has_desired_state=self._applier.has_desired_state,
             desired_state_digest=self._applier.desired_state_digest,
             highest_fence=self._identity.fence,
             resumption=self._link.resumption,
+            supports_start_deadlines=True,
             supports_tunnels=self._tunnels is not None,
             supports_upcoming=self._components.is_enabled and not self._settings.connect_interval_s,
             pin_rotations_digest=self._rotations.digest() if self._components.is_enabled else None,

@@ -38,6 +38,7 @@ from controller.fleet.assignment import assigned as assigned_module
 from controller.fleet.assignment import desired_state as desired_state_module
 from controller.fleet.assignment import guard, membership, restore_review
 from controller.fleet.assignment.redundancy_groups import Member
+from controller.fleet.gate import rules as gate_rules
 from controller.fleet.twin.drift import NodeDrift
 from federation.events.chain import is_pruned
 from federation.events.clock import HybridClock, ms_to_hlc
@@ -298,6 +299,7 @@ def _trust_pruned_batches(original: Callable[..., Any]) -> Callable[..., Any]:
 
 #: Bugs that only remove a second protection, and are never planted alone.
 _COMPANION_BUGS = {
+    "gate-open": PlantedBug("I29", gate_rules, "_run_checks", _always([])),
     "losers-not-repeated": PlantedBug("I2", state_module, "is_cited", _always(True)),
     "revisions-unmerged": PlantedBug("I46", revision_merges, "_is_latest_outdated", _always(False)),
     "ancestor-keys-unchecked": PlantedBug("I11", AncestorKeys, "admit", _always(True), "versions-refused"),
@@ -360,7 +362,7 @@ PLANTED: dict[str, PlantedBug] = {
     "hidden-pinned-early": PlantedBug(
         "I29", rollout_nodes.RolloutNodes, "_group_into_classes", rollout_bugs.pin_hidden_revisions_early
     ),
-    "pauses-ignored": PlantedBug("I29", rollout_nodes, "choose_revision", rollout_bugs.ignore_pauses),
+    "pauses-ignored": PlantedBug("I29", rollout_nodes, "choose_revision", rollout_bugs.ignore_pauses, "gate-open"),
     "enrolled-on-current": PlantedBug("I34", membership, "pin_stable", rollout_bugs.enroll_on_current),
     "pruned-at-once": PlantedBug("I35", users_module, "prune_blockers", _always([])),
     "finished-rollouts-wake": PlantedBug("I36", Engine, "on_rows_changed", rollout_bugs.wake_all_rollouts),

@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from copy import deepcopy
 from functools import cached_property
+from types import MappingProxyType
 from typing import NamedTuple
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
@@ -60,6 +61,9 @@ class MaintainedState(NamedTuple):
     group_changes: Changes | None = None
     #: Why changes are missing from `apply`.
     waits: Sequence[Wait] = ()
+    #: The results of `Gate.find_deadline_ms` for the components in `apply`, and by ID for a postponed command.
+    start_deadlines_ms: Mapping[str, int] = MappingProxyType({})
+    command_deadlines_ms: Mapping[str, int] = MappingProxyType({})
 
 
 class DesiredStates:
@@ -130,10 +134,17 @@ class DesiredStates:
             if step.command_id and is_withdrawable(step):
                 state = _with_postponed_command(state, step.command_id, is_withdrawn=bool(step.withdrawal_reason))
         if command := find_postponed_command(self._state_view, domain, node, assigned_node.report.actual):
-            verdict = gate.judge(assigned_node, describe_command(assigned_node, command, Stage.RECORDED))
+            verdict = gate.judge(assigned_node, change := describe_command(assigned_node, command, Stage.RECORDED))
             times_ms.append(verdict.recheck_ms)
             if verdict.waits:
                 state = _with_postponed_command(state, command.command_id, is_withdrawn=True)
+            elif deadline_ms := gate.find_deadline_ms(assigned_node, change):
+                state = state._replace(command_deadlines_ms={command.command_id: deadline_ms})
+        for offer in offers:
+            names = state.apply.components.keys() & set(offer.components or ())
+            if names and (deadline_ms := gate.find_deadline_ms(assigned_node, offer)):
+                deadlines_ms = {**state.start_deadlines_ms, **dict.fromkeys(names, deadline_ms)}
+                state = state._replace(start_deadlines_ms=deadlines_ms)
         awaits_report = state.awaits_report or any(ACTUAL_STATE in RULES[wait.reason].node_aspects for wait in waits)
         return state._replace(
             until_ms=min(filter(None, times_ms), default=None), awaits_report=awaits_report, waits=waits

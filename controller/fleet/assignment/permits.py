@@ -6,12 +6,15 @@ commit in which the gate allows the change.
 A node that holds a permit counts as unavailable. It returns the permit when its report shows that it is idle again, so
 a node that goes offline keeps the permit. Nodes without a group have no permits.
 
+A restore can lose a permit whose command still runs. A node therefore lists its running commands when it connects, and
+holds a permit until they have ended, whatever the gate says. Its partners get no permit before that one is recorded.
+
 A step cannot be its own permit, because its writer can be a remote master-of-record, which does not know yet what the
 serving controller has just admitted.
 """
 
 import hashlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 from controller.fleet.assignment.assigned import AssignedNode
@@ -31,14 +34,18 @@ from controller.fleet.commands.delivery import MUST_NOT_CHANGE, DeliveryTarget
 from controller.fleet.commands.messages import (
     FINISHED,
     CommandForNodes,
+    changes_node,
+    get_command_subject,
     get_delivery,
     get_delivery_key,
     get_delivery_state,
 )
+from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.gate.changes import Change, Stage
 from controller.fleet.gate.rules import Gate
 from controller.fleet.state_view import StateView, set_time
-from federation.events.aspects import LINK_STATE, NODE_SPEC
+from federation.events.aspects import COMMAND, LINK_STATE, NODE_SPEC
+from federation.events.incarnations import FIRST_INCARNATION
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import action_pb2
 from souverix.internal.v1.assignment_pb2 import ChangePermit
@@ -64,6 +71,10 @@ _STEP_PREFIX: Final = "step-"
 
 #: Maps the names of the components that a node must change to digests of their targets.
 Changes = Mapping[str, str]
+
+#: Given a node's ID, returns the IDs of the commands that may have been changing the node when it connected, and have
+#: not ended. Returns None if the node is not connected, or if its latest report has yet to arrive.
+FindRunningChanges = Callable[[str], Iterable[str] | None]
 
 
 def restrict_to_permit(node: AssignedNode, config: action_pb2.ResolvedConfig, offers: Iterable[Change]) -> Changes:
@@ -130,13 +141,26 @@ def find_recheck_ms(permit: ChangePermit, now_ms: int) -> int | None:
     return retry_ms if retry_ms > now_ms else None
 
 
-def is_permit_outdated(state_view: StateView, domain: str, node: str, changes: Changes, now_ms: int) -> bool:
+def is_permit_outdated(
+    state_view: StateView, domain: str, node: str, changes: Changes, now_ms: int, running_ids: Iterable[str] = ()
+) -> bool:
     """Returns whether a node's permit may have to be granted or returned.
 
-    `changes` are those that the gate allows, and that the node has yet to make.
+    `changes` are those that the gate allows, and that the node has yet to make. For `running_ids`, see
+    `FindRunningChanges`.
     """
-    is_missing = bool(_find_unpermitted(read_permit(state_view, domain, node), changes, now_ms))
-    return is_missing or _can_release(state_view, domain, node, changes, now_ms)
+    permit = read_permit(state_view, domain, node)
+    if _find_unpermitted(permit, changes, now_ms):
+        return True
+    if _runs_change(state_view, domain, running_ids):
+        return not permit.HasField("grant_time")
+    return _can_release(state_view, domain, node, changes, now_ms)
+
+
+def _runs_change(state_view: StateView, domain: str, running_ids: Iterable[str]) -> bool:
+    """A 0.1.0 agent lists its read-only commands too. Only a command's record can tell them apart."""
+    records = (COMMAND.read(state_view, domain, get_command_subject(command_id)) for command_id in running_ids)
+    return any(record is None or changes_node(record.action) for record in records)
 
 
 def _can_release(state_view: StateView, domain: str, node: str, changes: Changes, now_ms: int) -> bool:
@@ -185,15 +209,20 @@ def awaits_permit(state_view: StateView, command: CommandForNodes, node: str, no
 class PermitDrafter:
     """Drafts permits for the changes that `gate`, which must read `proposal`, has just allowed."""
 
-    def __init__(self, proposal: Proposal, gate: Gate) -> None:
-        self._proposal, self._gate = proposal, gate
+    def __init__(self, proposal: Proposal, gate: Gate, find_running: FindRunningChanges = lambda node: ()) -> None:
+        self._proposal, self._gate, self._find_running = proposal, gate, find_running
 
     def update(self, domain: str, node: str, changes: Changes) -> None:
         """Grants a permit for the changes that a node has yet to make, or returns the node's permit."""
         proposal, now_ms = self._proposal, self._gate.now_ms
-        if wanted := _find_unpermitted(read_permit(proposal, domain, node), changes, now_ms):
+        permit, running_ids = read_permit(proposal, domain, node), self._find_running(node)
+        is_running = _runs_change(proposal, domain, running_ids or ())
+        if is_running and not permit.HasField("grant_time"):
+            set_time(permit.grant_time, proposal.wall_ms)
+            self._write(domain, node, permit)
+        if wanted := _find_unpermitted(permit, changes, now_ms):
             self.grant(domain, node, changes=wanted)
-        elif _can_release(proposal, domain, node, changes, now_ms):
+        elif running_ids is not None and not is_running and _can_release(proposal, domain, node, changes, now_ms):
             # A step has its own timeout, after which it counts as a failure.
             edits = {name: digest for name, digest in changes.items() if not digest.startswith(_STEP_PREFIX)}
             self._release(domain, node, edits)
@@ -201,10 +230,10 @@ class PermitDrafter:
     def grant(self, domain: str, node: str, *, changes: Changes | None = None, command_id: str = "") -> bool:
         """Grants or extends a node's permit, for changes of its desired state or for a command.
 
-        Returns False if the log does not show the node as connected yet.
+        Returns False if the log does not show the node as connected yet, or may lack a partner's work.
         """
         proposal = self._proposal
-        if not is_observed(proposal, domain, node):
+        if not is_observed(proposal, domain, node) or self._has_partner_in_doubt(domain, node):
             return False
         permit = read_permit(proposal, domain, node)
         set_time(permit.grant_time, proposal.wall_ms)
@@ -215,6 +244,27 @@ class PermitDrafter:
             permit.ClearField("retry_time")  # `apply-desired` retries a failed change at once.
         self._write(domain, node, permit)
         return True
+
+    def _has_partner_in_doubt(self, domain: str, node: str) -> bool:
+        """Returns whether the log shows a partner as idle, although that partner may be running a change."""
+        proposal = self._proposal
+        if (group := find_group(proposal, find_group_rule(proposal, domain), domain, node)) is None:
+            return False
+        status = self._gate.groups.read(group, counts_proposals=False)
+        return any(
+            self._is_in_doubt(status.domains[partner], partner)
+            for partner, member in status.members.items()
+            if partner != node and (member.why is None or member.why.is_idle)
+        )
+
+    def _is_in_doubt(self, domain: str, node: str) -> bool:
+        """A backup shows a node as connected until the node reconnects or times out, so the doubt is brief."""
+        proposal = self._proposal
+        if (running_ids := self._find_running(node)) is not None:
+            return _runs_change(proposal, domain, running_ids)
+        link = LINK_STATE.read(proposal, domain, f"nodes/{node}")
+        is_restored = proposal.identity.incarnation != FIRST_INCARNATION
+        return is_restored and link is not None and link.mode in (Mode.LIVE, Mode.DELAYED)
 
     def _release(self, domain: str, node: str, changes: Changes) -> None:
         """Returns a node's permit. `changes` are those that the node has not made, which are retried later."""

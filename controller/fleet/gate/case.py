@@ -7,6 +7,7 @@ from typing import NamedTuple
 from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.assignment.redundancy_groups import GroupStatuses, GroupWait
 from controller.fleet.desired.change_rules import (
+    NEVER_MS,
     AllowedPeriod,
     ConstraintLevel,
     estimate_update_s,
@@ -108,6 +109,12 @@ class Case:
     def next_period(self) -> AllowedPeriod | None:
         """The current or next period in which the restrictions allow the change, or None if there is none."""
         return find_allowed_period(self.restrictions.levels, self.now_ms, self.duration_ms)
+
+    @property
+    def closing_ms(self) -> int | None:
+        """The time from which `next_period` is too short for the change, or None if there is no such time."""
+        period = self.next_period if self.restrictions.levels else None
+        return period.end_ms - self.duration_ms + 1 if period and period.end_ms != NEVER_MS else None
 
     def format_rollout_command(self, verb: str, *options: str, source: str = "") -> str:
         """Returns a `rollout` command for `source`, or for the change's policy or job. Empty if there is none."""

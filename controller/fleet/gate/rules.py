@@ -7,7 +7,6 @@ from typing import Final, NamedTuple
 from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.assignment.record import Step
 from controller.fleet.assignment.redundancy_groups import FindLabelledNodes, GroupStatuses
-from controller.fleet.desired.change_rules import NEVER_MS
 from controller.fleet.gate import checks
 from controller.fleet.gate.case import Case, Wait
 from controller.fleet.gate.changes import PINS, ROLLBACKS, Change, ChangeKind, Stage, describe_step, find_urgent_specs
@@ -347,9 +346,25 @@ class Gate:
             times_ms.append(self.now_ms + CONSTRAINT_RECHECK_MS)
         if change.kind in RULES[drift_pb2.WAIT_REASON_FREEZE].stops:
             times_ms += (case.restrictions.exception_end_ms, change.job.expire_ms if change.job else None)
-            if case.restrictions.levels and (period := case.next_period) and period.end_ms != NEVER_MS:
-                times_ms.append(period.end_ms - case.duration_ms + 1)
+            times_ms.append(case.closing_ms)
         return Verdict(waits, min((ms for ms in times_ms if ms is not None and ms > self.now_ms), default=None))
+
+    def find_deadline_ms(self, node: AssignedNode, change: Change) -> int | None:
+        """Returns the time from which a window or a known freeze stops a change, or None if none ever does.
+
+        The change carries this time, so that a node without a link drops it when the gate would have withdrawn it.
+        The end of an exception is a deadline only if the restrictions that return then stop the change.
+        """
+        at_ms = self.now_ms
+        while change.kind in RULES[drift_pb2.WAIT_REASON_FREEZE].stops:
+            case = Case(node, change, at_ms, self.groups, has_link=self._has_links)
+            if case.restrictions.levels and (case.next_period is None or case.next_period.start_ms > at_ms):
+                return at_ms
+            closing_ms, exception_end_ms = case.closing_ms, case.restrictions.exception_end_ms
+            if exception_end_ms is None or (closing_ms is not None and closing_ms <= exception_end_ms):
+                return closing_ms
+            at_ms = exception_end_ms
+        return None
 
 
 def _run_checks(case: Case) -> list[Wait]:

@@ -25,7 +25,7 @@ class StoreFence:
 
 @dataclass(frozen=True, slots=True)
 class FrameAccepted:
-    """Effect: act on this frame from the controller. For a command, `delay_s` is an upper bound on its transit time."""
+    """Effect: act on this frame from the controller. If it has deadlines, `delay_s` bounds its transit time."""
 
     frame: nodelink_pb2.ConnectResponse
     delay_s: float = 0.0

@@ -241,7 +241,7 @@ class Link:
             return effects + self.close_stream(LinkTrigger.PROTOCOL_ERROR, problem, now_s)
         if not is_complete:
             return effects
-        if kind == "command" and frame.HasField("link_age"):
+        if kind in ("command", "desired_state") and frame.HasField("link_age"):
             delay_s = max(0.0, now_s - self._opened_s - to_seconds(frame.link_age))
             return [*effects, FrameAccepted(frame, delay_s)]
         return [*effects, FrameAccepted(frame)]

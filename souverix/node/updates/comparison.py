@@ -37,6 +37,15 @@ def is_update_needed(target: Target, record: ComponentRecord, gate_inputs: str, 
     return last_update.has_passed_verification or last_update.rejection_digest not in ("", gate_inputs)
 
 
+def find_reached(target: Target, record: ComponentRecord) -> str:
+    """Returns the new value of `record.reached`, after the component has been compared with `target`."""
+    if target.deadline is None:
+        return ""
+    measurement, key = record.measured, target.key_with_labels
+    is_on_target = measurement is not None and measurement.matches(target) and not measurement.needs_content(target)
+    return key if is_on_target or record.reached == key else ""
+
+
 def interrupts(target: Target, soaking: Update) -> bool:
     """Returns whether `target` is a further change that the controller has exempted from waiting for a soak."""
     attempt = soaking.target.attempt

@@ -7,6 +7,7 @@ Invariants:
 - A hook that was called with `before-change` is later called with `after-change` or `cancel-change`, at least once.
 - A soak is never replaced, so a rollback target has always finished its own soak. A new target waits until the soak has
   passed or failed. If the controller interrupts the soak, the component rolls back before the new target is applied.
+- No change starts after its target's deadline. A change that has started, a rollback and a drift repair have none.
 
 Example: an update from 1.0 to 2.0 runs `stage`, records APPLYING, and loses power during `apply`. After the reboot,
 `apply` runs again. If inspections then show 2.0 as healthy for `healthy_s`, the update runs `commit`. If 2.0 is still
@@ -32,6 +33,7 @@ from souverix.node.updates.comparison import (
     advance_update,
     describe_difference,
     find_downgrade_blocker,
+    find_reached,
     find_rollback_blocker,
     interrupts,
     is_health_acceptable,
@@ -212,7 +214,17 @@ class Component:
     def is_interrupting(self) -> bool:
         """Whether the component's target interrupts its soak."""
         soaking = self.record.soaking
-        return soaking is not None and self._target is not None and interrupts(self._target, soaking)
+        target = self._target or Target()
+        return soaking is not None and interrupts(target, soaking) and not self._is_late(target, self.record)
+
+    def _is_late(self, target: Target, record: ComponentRecord) -> bool:
+        """Returns whether it is too late to start a change to `target`. That is no failure, and a new deadline ends it.
+
+        A component that has matched the target only repairs its drift, which a disconnected node does at any time.
+        """
+        if target.deadline is None or record.reached == target.key_with_labels or not target.deadline.has_passed():
+            return False
+        return not UpdateGroup(self.name, Update(target=target, previous=Target()), self._members).has_started
 
     def run_before_change_hook(self) -> str:
         """Runs the before-change hook. Returns its reason for postponing, or an empty string. Raises OSError."""
@@ -286,7 +298,9 @@ class Component:
         """Inspects the component and starts an update if needed. During a soak, only a restart can start."""
         measurement = self._adopt(target, self._measure(target))
         record = replace(self.record, measured=measurement, compared_with=target.key)
-        if record.soaking is not None and not target.is_restart:
+        if not target.is_restart:
+            record = replace(record, reached=find_reached(target, record))
+        if (record.soaking is not None and not target.is_restart) or self._is_late(target, record):
             self._write(record)
             return self._settings.inspect_interval_s
         if record.soaking is None:  # During a soak, this would discard the rollback target.
@@ -307,7 +321,7 @@ class Component:
         is_replaced = target.key != update.target.key or target.attempt not in ("", update.target.attempt)
         if failed_update := group.find_member_failure():
             return self._advance_state(failed_update, StateOutcome.FAILED)
-        if is_replaced and not group.has_started:
+        if (is_replaced or self._is_late(target, self.record)) and not group.has_started:
             self._write(_without_staging(self.record))
             self._work.remove_copies()
             self._log.info("update_replaced", version=update.target.version)
@@ -329,7 +343,7 @@ class Component:
             if reason := self.run_before_change_hook() or group.run_before_change_hooks():
                 return self._postpone(update, reason, TEMPFAIL_RETRY_S, MAX_TEMPFAIL_S)
             # The update may have been withdrawn while the hooks ran.
-            if self._reload_target() or self._withdraw_abandoned_command():
+            if self._reload_target() or self._withdraw_abandoned_command() or self._is_late(target, self.record):
                 return 0.0
         # Exclude waiting time, because the controller uses update durations to estimate future updates.
         start_us = self._wall_us() if update.reason else update.start_us
@@ -560,7 +574,7 @@ class Component:
         if self.run_before_change_hook() or group.run_before_change_hooks():
             self._next_interruption_s = self._monotonic_s() + TEMPFAIL_RETRY_S
             return False
-        return True
+        return self.is_interrupting  # The deadline may have passed while the hooks ran.
 
     def _awaits_interruption(self, record: ComponentRecord) -> bool:
         """Returns whether the component soaks, and is about to roll back because its group's soak is interrupted."""

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Annotated, Any, cast
 
 from souverix.files import write_durably
+from souverix.node.updates.deadline import Deadline
 from souverix.node.updates.states import UpdateState
 from souverix.settings.applications import REMOVALS, is_updater_satisfied
 from souverix.settings.config_files import select_labels
@@ -122,12 +123,19 @@ class Target:
     spec_digest: str = ""
     #: The ID of the command that asked to repair the component. Earlier failures outside a rollout are then retried.
     repair: str = ""
+    #: When the component's window ends or a freeze begins. An update to this target does not start afterwards.
+    deadline: Deadline | None = None
 
     @property
     def key(self) -> str:
         """A hash that identifies equivalent targets, so that a failed target is not retried."""
         parts = (self.version, self.payload, self.config_hash, self.command + self.repair)
         return hashlib.sha256(("\0".join(parts) + self.updater).encode()).hexdigest()
+
+    @property
+    def key_with_labels(self) -> str:
+        """Like `key`, but also differs between targets whose rendered files can differ."""
+        return hashlib.sha256(json.dumps([self.key, self.labels], sort_keys=True).encode()).hexdigest()
 
     def is_same_change(self, other: Target) -> bool:
         """Returns whether `other` requests the same change, regardless of which command or rollout requested it."""
@@ -330,7 +338,7 @@ class Update:
         release = target.release and replace(target.release, signatures=(), platform_list="")
         return replace(
             self,
-            target=replace(target, config=target.config_hash, release=release, persistent=None),
+            target=replace(target, config=target.config_hash, release=release, persistent=None, deadline=None),
             previous=replace(previous_target, config=previous_target.config_hash, release=None),
         )
 
@@ -419,6 +427,8 @@ class ComponentRecord:
     compared_attempt: str = ""
     #: None unless the component's hook is owed an `after-change` or `cancel-change` call.
     drain: Drain | None = None
+    #: The `key_with_labels` of the current target, if that has a deadline and the component has matched it.
+    reached: str = ""
 
     @property
     def updates(self) -> tuple[Update, ...]:

@@ -18,13 +18,14 @@ from souverix.node.errors import AgentError, CommandRejected, UpdateFailed
 from souverix.node.logs import EventLog
 from souverix.node.storage.configuration import ActivePolicy
 from souverix.node.storage.declared_values import Declaration
+from souverix.node.updates.deadline import Deadline
 from souverix.node.updates.records import RESTART_PREFIX, Target, Update
 from souverix.node.updates.states import UpdateState
 from souverix.node.work.components import POLL_S, Components
 from souverix.node.work.local_events import WARNING
 from souverix.node.work.received_secrets import ReceivedSecrets
 from souverix.node.work.reporter import Reporter
-from souverix.node.work.targets import build_targets, check_supported
+from souverix.node.work.targets import build_targets, check_supported, convert_deadlines
 from souverix.payloads.errors import PayloadError, PayloadNotFound, PayloadPostponed, PayloadUnavailable
 from souverix.tasks import first_done
 from souverix.trust.documents import Json
@@ -69,6 +70,8 @@ class Applier:
         self._is_linked = is_linked
         self._log = EventLog(reporter.identity.node)
         self._desired_state: action_pb2.ResolvedConfig | None = None
+        #: The start deadlines of the desired state, by component.
+        self._deadlines: dict[str, Deadline] = {}
         self._state_received = asyncio.Event()
         #: Serializes changes, so that reconciliation cannot replace the target of a running command.
         #: Held while components are being changed.
@@ -182,7 +185,11 @@ class Applier:
         current_target, persistent_target = self._components.target(name), self._components.persistent_target(name)
         base_target = current_target if self._components.matches(name, current_target) else Target()
         restart = replace(
-            base_target.without_rollout(), command=f"{RESTART_PREFIX}{command}", repair="", persistent=persistent_target
+            base_target.without_rollout(),
+            command=f"{RESTART_PREFIX}{command}",
+            repair="",
+            persistent=persistent_target,
+            deadline=None,
         )
         update = await self._components.update_to(name, restart, lambda: self.has_new_state)
         if persistent_target is not None:
@@ -197,11 +204,15 @@ class Applier:
         if not update.has_passed_verification:
             raise UpdateFailed(f"{update.state}: {update.reason}")
 
-    def receive(self, desired_state: action_pb2.ResolvedConfig) -> None:
-        """Sets the desired state to enforce. An empty message stops enforcement."""
+    def receive(self, desired_state: action_pb2.ResolvedConfig, controller_now_s: float = 0.0) -> None:
+        """Sets the desired state to enforce. An empty message stops enforcement.
+
+        `controller_now_s` is needed only if the state has deadlines; see `convert_deadlines`.
+        """
         if desired_state != self._desired_state:
             self.has_new_state |= self.has_desired_state or bool(desired_state.ByteSize())
             self._desired_state = desired_state
+            self._deadlines = convert_deadlines(desired_state.start_deadlines, controller_now_s)
             self._state_received.set()
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -304,6 +315,8 @@ class Applier:
     def _build_targets(self, request: action_pb2.ResolvedConfig) -> dict[str, Target]:
         """Returns the targets of this node's components, including any rollout parameters. Raises CommandRejected."""
         requested_targets, terms = build_targets(request), request.terms
+        for name in self._deadlines.keys() & requested_targets.keys():
+            requested_targets[name] = replace(requested_targets[name], deadline=self._deadlines[name])
         accepted_targets = {
             name: self._components.accepted_target(name, requested_targets[name]) for name in sorted(requested_targets)
         }
@@ -363,6 +376,8 @@ class Applier:
     def _store_document(self, name: str, target: Target) -> None:
         """Writes or removes the configuration file of a component that has no updater."""
         store = self.reporter.configuration
+        if target.deadline and target.deadline.has_passed() and not store.declared_values.is_applied(name):
+            return
         if target.is_removal:
             if name in store.names:
                 store.remove(name)

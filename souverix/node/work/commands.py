@@ -11,7 +11,7 @@ The agent reports that a command never ran only if it knows that; see `Commands.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from typing import Final, NoReturn
@@ -31,6 +31,7 @@ from souverix.node.errors import (
 )
 from souverix.node.logs import EventLog
 from souverix.node.storage.ledger import EntryState, Ledger, LedgerEntry
+from souverix.node.updates.deadline import Deadline
 from souverix.node.work.actions import ActionHandler, Invocation, Workers, get_handler
 from souverix.node.work.applier import Output
 from souverix.node.work.components import POLL_S
@@ -116,6 +117,8 @@ class _Command:
     #: Tells the controller the timeout of a running script.
     notice: Result | None = None
     blocks_others: bool = False
+    #: When a restart that has not begun is withdrawn, because its window ends or a freeze begins.
+    deadline: Deadline | None = None
     cancelled: asyncio.Event = field(default_factory=asyncio.Event)
     task: asyncio.Task[None] | None = None
 
@@ -175,6 +178,14 @@ class Commands:
         scripts = [command_id for command_id, command in self._commands.items() if command.notice]
         return [*self.ledger.unacknowledged(), *interrupted, *scripts]
 
+    def list_running_changes(self) -> list[str]:
+        """Returns the IDs of the commands that have started, have not ended, and may change the node."""
+        return [
+            command_id
+            for command_id, command in self._commands.items()
+            if command.has_started and get_lane(command.frame.action).changes_node
+        ]
+
     def get_result(self, command_id: str) -> Result | None:
         """Returns a command's result or notice, or None if there is nothing to tell. Raises StateUnavailable."""
         if command := self._commands.get(command_id):
@@ -199,6 +210,8 @@ class Commands:
         if 0 < min(times) <= max(times) <= LAST_VALID_SECOND:
             lifetime_us = frame.expire_time.ToMicroseconds() - frame.send_time.ToMicroseconds()
             command.lifetime_s = lifetime_us / US_PER_S - delay_s
+            if frame.HasField("start_deadline"):
+                command.deadline = Deadline.after(frame.start_deadline.seconds - frame.send_time.seconds - delay_s)
         else:
             command.refusal = _build_rejection("a command requires a valid send_time and expire_time")
         self._admit(command)
@@ -229,6 +242,11 @@ class Commands:
     def receive_postponed(self, instructions: action_pb2.PostponedCommand) -> None:
         """Sets the controller's instructions for a postponed command. An empty message clears them."""
         self._postponed_command.CopyFrom(instructions)
+
+    def receive_deadlines(self, deadlines: Mapping[str, Deadline]) -> None:
+        """Replaces the deadlines of postponed commands, by command ID."""
+        for command_id in deadlines.keys() & self._commands.keys():
+            self._commands[command_id].deadline = deadlines[command_id]
 
     def drop_waiting(self) -> None:
         """Forgets the commands that have not started. Call this when their connection closes."""
@@ -380,6 +398,9 @@ class Commands:
             if has_instructions and instructions.is_withdrawn:
                 # After a restart of the agent, the hook may not have been called again yet.
                 self._withdraw("the controller withdrew the command before the change started")
+                continue
+            if command.deadline is not None and command.deadline.has_passed():
+                self._withdraw("a maintenance window ended or a freeze began before the change started")
                 continue
             if not (hook_reason := self._components.find_postponed_command()):
                 continue

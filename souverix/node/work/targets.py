@@ -1,14 +1,17 @@
 """Validates the specs that a controller sends, and converts them to component targets."""
 
 import base64
+from collections.abc import Mapping
 
 from google.protobuf.message import Message
 from google.protobuf.struct_pb2 import Struct
+from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.agent.v1 import action_pb2
 from souverix.formatting import quote_truncated
 from souverix.node.errors import CommandRejected
 from souverix.node.storage.configuration import check_document
+from souverix.node.updates.deadline import Deadline
 from souverix.node.updates.declaration import is_component_name
 from souverix.node.updates.records import PayloadRef, Release, Target
 from souverix.node.updates.updater import MAX_REASON_CHARS
@@ -46,6 +49,11 @@ def build_targets(request: action_pb2.ResolvedConfig) -> dict[str, Target]:
         )
         for name, component in sorted(request.components.items())
     }
+
+
+def convert_deadlines(times: Mapping[str, Timestamp], controller_now_s: float) -> dict[str, Deadline]:
+    """Converts times on the controller's clock, which now shows at most `controller_now_s` since the epoch."""
+    return {key: Deadline.after(time.seconds + time.nanos / 1e9 - controller_now_s) for key, time in times.items()}
 
 
 def _check_names(request: action_pb2.ResolvedConfig) -> None:

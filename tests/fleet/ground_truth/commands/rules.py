@@ -157,8 +157,7 @@ class RuleChecker:
             return
         nodes = {earlier.run.node, later.run.node}
         _require(len(nodes) > 1, f"overlap: {earlier} and {later}")
-        is_permit_lost = self._is_restored(HOMES[earlier.run.node], earlier.request.issue_s, later.run.start_s)
-        _require(nodes != set(PAIR) or is_permit_lost, f"permit: {earlier} and {later}")
+        _require(nodes != set(PAIR), f"permit: {earlier} and {later}")
 
     def _check_order(self, earlier: Start, later: Start) -> None:
         """`later` must not be an older command that the controller knew of, and that was no more restricted."""

@@ -1,0 +1,42 @@
+"""No permit is granted while the log may lack the work of a partner."""
+
+import pytest
+
+from controller.fleet.assignment.permits import PermitDrafter
+from controller.fleet.assignment.redundancy_groups import read_permit
+from controller.fleet.gate.rules import Gate
+from controller.replica.node_rules import draft_node
+from controller.replica.writes import WriteContext
+from federation.events.aspects import ACTUAL_STATE, LINK_STATE
+from federation.writes.proposal import Proposal
+from souverix.v1 import connectivity_pb2, node_pb2
+from tests.unit.controller.fleet.assignment.assigned_node import OK, USER, AssignmentHarness
+
+
+@pytest.mark.parametrize(
+    ("is_restored", "partner_work", "is_granted"),
+    [(True, None, False), (True, ["lost"], False), (True, [], True), (False, None, True)],
+    ids=["not reconnected", "permit not recorded yet", "idle", "nothing was lost"],
+)
+def test_a_partner_that_looks_idle_must_be_known_to_be_idle(
+    monkeypatch: pytest.MonkeyPatch, is_restored: bool, partner_work: list[str] | None, is_granted: bool
+) -> None:
+    if is_restored:
+        monkeypatch.setattr("controller.fleet.assignment.permits.FIRST_INCARNATION", "earlier")
+    site, spec = AssignmentHarness(), node_pb2.NodeSpec(labels={"pair": "oslo"})
+    site.configure(redundancy_groups={"label": "pair"})
+
+    def add_member(subject: str) -> None:
+        site.submit(lambda proposal: draft_node(WriteContext(proposal, USER, False), site.domain, subject, spec, None))
+        site.write(LINK_STATE, connectivity_pb2.LinkState(mode="CONNECTIVITY_MODE_LIVE"), subject)
+        site.write(ACTUAL_STATE, node_pb2.ActualState(runtime={"health": OK}), subject)
+
+    def request_permit(proposal: Proposal) -> None:
+        gate = Gate(proposal, lambda *_: ("n1", "n2"), site.root.now_ms, has_links=True)
+        PermitDrafter(proposal, gate, {"n1": [], "n2": partner_work}.get).update(site.domain, "n1", {"sip": "digest"})
+
+    add_member("nodes/n1")
+    add_member("nodes/n2")
+    site.submit(request_permit)
+
+    assert read_permit(site.root.state, site.domain, "n1").HasField("grant_time") == is_granted
