@@ -19,7 +19,7 @@ from controller.nodelink.budgets import NodeBudgets
 from controller.nodelink.command_dispatch import Dispatcher
 from controller.nodelink.connect_queue import ConnectQueue
 from controller.nodelink.connectivity import ConnectivityRecorder
-from controller.nodelink.drift_correction import DriftCorrector
+from controller.nodelink.desired_state_sender import DesiredStateSender
 from controller.nodelink.duplicate_agents import DuplicateAgents
 from controller.nodelink.fences import FenceGuard
 from controller.nodelink.gauges import GaugePublisher
@@ -91,7 +91,7 @@ class LinkManager:
         self.gauges = GaugePublisher(replica)
         self.report_pacer = report_pacer()
         self.attestation = AttestationScheduler(replica, self.links, self.verifier, self.budgets)
-        self.drift_corrector = DriftCorrector(replica, self.links)
+        self.desired_state_sender = DesiredStateSender(replica, self.links)
         self.restore_holds = RestoreHoldReconciler(replica)
         self.trust_updates = TrustUpdates(self.links, authenticator)
         self.fence_guard = FenceGuard(replica)

@@ -51,7 +51,7 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
                     tasks.create_task(link_manager.dispatcher.run(journal))
                     tasks.create_task(link_manager.connectivity.run(journal))
                     tasks.create_task(link_manager.attestation.run(journal))
-                    tasks.create_task(link_manager.drift_corrector.run(journal))
+                    tasks.create_task(link_manager.desired_state_sender.run(journal))
                     tasks.create_task(link_manager.restore_holds.run(journal))
                     tasks.create_task(link_manager.gauges.run(journal))
                     tasks.create_task(link_manager.trust_updates.run())

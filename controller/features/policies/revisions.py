@@ -11,7 +11,7 @@ from controller.fleet.revisions.history import PolicyHistory
 from controller.fleet.revisions.merges import why_unmerged
 from controller.fleet.revisions.revision import Revision
 from controller.fleet.rollouts.controls import undo_target
-from controller.fleet.rollouts.gates import describe_changed_release, why_release_changed, why_unapproved
+from controller.fleet.rollouts.preconditions import describe_changed_release, why_release_changed, why_unapproved
 from controller.fleet.state_view import StateView
 from federation.state.state import FederationState
 from souverix.v1 import policy_pb2

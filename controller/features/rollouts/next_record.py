@@ -44,7 +44,7 @@ from controller.fleet.assignment.backlog_holds import AWAITS_BACKLOG
 from controller.fleet.revisions.decisions import MAX_APPLIED_REVISIONS, has_remaining_work
 from controller.fleet.revisions.sites import has_manual_link, list_connected_subtree
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
-from controller.fleet.rollouts.gates import explain_missing_release, why_release_changed
+from controller.fleet.rollouts.preconditions import explain_missing_release, why_release_changed
 from controller.fleet.rollouts.strategy import aborts_on_failure, disruption_budget
 from controller.fleet.state_view import summarize_names
 from federation.events.identifiers import Origin

@@ -17,7 +17,7 @@ from controller.fleet.domain_rules import find_observe_only_domains
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.revisions.sites import list_connected_subtree, list_sites
 from controller.fleet.rollouts.exceptions import get_restrictions
-from controller.fleet.rollouts.gates import find_site_revision
+from controller.fleet.rollouts.preconditions import find_site_revision
 from controller.fleet.rollouts.strategy import disruption_budget, get_step_limits
 from controller.fleet.state_view import StateView
 from controller.fleet.twin.freshness import Freshness

@@ -78,7 +78,7 @@ class ReleasePrefetcher:
 
     def __init__(self, replica: Replica, links: LinkManager, payloads: Payloads) -> None:
         self._replica, self._state = replica, replica.state
-        self._links, self._withheld = links.links, links.drift_corrector.withheld
+        self._links, self._withheld = links.links, links.desired_state_sender.withheld
         self._payloads = payloads
         #: The prefetch plan of each domain rollout that has waiting nodes. A value of None means that the plan must be
         #: recomputed.
@@ -92,7 +92,7 @@ class ReleasePrefetcher:
         self._due_s: dict[str, float | None] = {}
         self._notified_nodes: set[str] = set()
         self._wake_event = asyncio.Event()
-        links.drift_corrector.on_withheld = self._wake_event.set
+        links.desired_state_sender.on_withheld = self._wake_event.set
 
     async def run(self, _: Journal) -> None:
         """Runs until cancelled."""

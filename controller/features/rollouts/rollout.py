@@ -8,7 +8,7 @@ from controller.fleet.revisions.decisions import DecisionLog, RolloutId
 from controller.fleet.revisions.history import PolicyHistory, get_policy_for_key, read_policy_history
 from controller.fleet.revisions.holds import is_manual
 from controller.fleet.revisions.merges import why_unmerged
-from controller.fleet.rollouts import gates, jobs
+from controller.fleet.rollouts import jobs, preconditions
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.exceptions import Restrictions, get_restrictions, parse_exception_subject
 from controller.fleet.state_view import StateView
@@ -131,7 +131,7 @@ def get_step_restrictions(
     elif history is None or history.target is None or is_rollback:
         return get_restrictions(state_view, domain, name, now_ms)
     else:
-        restrictions = gates.get_revision_restrictions(state_view, history.target, domain, now_ms)
+        restrictions = preconditions.get_revision_restrictions(state_view, history.target, domain, now_ms)
     if not restrictions.has_exception:
         blockers = describe_unsupported(restrictions.levels)
         if not is_understood(rollout.strategy):  # For example, the strategy could require a second approval.
@@ -143,7 +143,7 @@ def get_step_restrictions(
 def _build_policy_rollout(state_view: StateView, domain_rollout: DomainRollout, history: PolicyHistory) -> Rollout:
     current, target = history.offered, history.target
     # A site's state describes the revision that it runs. Approvals are up to the owner.
-    approval_blocker = "" if history.site else gates.why_unapproved(history)
+    approval_blocker = "" if history.site else preconditions.why_unapproved(history)
     merge_blocker = why_unmerged(state_view, history)
     if not merge_blocker and target and target.is_held_for_merge:
         merge_blocker = "the revision that merges concurrent edits awaits approval"

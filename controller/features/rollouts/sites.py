@@ -13,7 +13,7 @@ from controller.fleet.revisions.decisions import (
 )
 from controller.fleet.revisions.holds import is_manual
 from controller.fleet.revisions.sites import has_manual_link, list_connected_subtree, list_sites
-from controller.fleet.rollouts.gates import find_site_revision
+from controller.fleet.rollouts.preconditions import find_site_revision
 from controller.fleet.state_view import StateView, summarize_names
 from federation.state.name_collisions import is_hidden_by_collision
 from federation.state.state import FederationState

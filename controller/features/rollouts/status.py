@@ -19,8 +19,8 @@ from controller.fleet.revisions.brakes import iter_engaged_brakes
 from controller.fleet.revisions.revision import Revision
 from controller.fleet.rollouts.domain_rollouts import RECORD_COLLECTIONS, DomainRollout
 from controller.fleet.rollouts.exceptions import MAX_LISTED, list_exceptions
-from controller.fleet.rollouts.gates import why_release_changed
 from controller.fleet.rollouts.local_control import iter_local_stops
+from controller.fleet.rollouts.preconditions import why_release_changed
 from controller.fleet.rollouts.strategy import disruption_budget
 from controller.fleet.state_view import StateView, get_authority_table, summarize_names, timestamp
 from controller.rpc.inheritance import remove_filters

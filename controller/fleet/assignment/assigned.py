@@ -89,8 +89,8 @@ from controller.fleet.revisions.history import histories_on_path, read_revision
 from controller.fleet.revisions.revision import Revision
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.exceptions import get_exception_end_times
-from controller.fleet.rollouts.gates import explain_release_wait
 from controller.fleet.rollouts.jobs import read_job
+from controller.fleet.rollouts.preconditions import explain_release_wait
 from controller.fleet.skew.removed_features import explain_named_policy
 from controller.fleet.state_view import StateView, committed_state
 from controller.fleet.supply.applications import find_application_blocker

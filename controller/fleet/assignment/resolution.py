@@ -5,7 +5,7 @@ from controller.fleet.assignment.record import owner_domain
 from controller.fleet.desired.effective import EffectiveState, GovernedField, get_declared_versions
 from controller.fleet.drift_waivers import VERSION_FIELD
 from controller.fleet.revisions.revision import Revision
-from controller.fleet.rollouts.gates import format_renewal_command
+from controller.fleet.rollouts.preconditions import format_renewal_command
 from controller.fleet.state_view import StateView
 from controller.fleet.supply.platforms import format_platform, read_node_platform, select_content
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator

@@ -11,7 +11,7 @@ from controller.fleet.revisions.history import PolicyHistory, with_snapshot
 from controller.fleet.revisions.merges import why_unmerged
 from controller.fleet.revisions.revision import Revision
 from controller.fleet.rollouts.domain_rollouts import DomainRollout, list_finished_revisions
-from controller.fleet.rollouts.gates import describe_changed_release
+from controller.fleet.rollouts.preconditions import describe_changed_release
 from controller.fleet.state_view import StateView
 from federation.errors import NotFound, WrongState
 from souverix.internal.v1.records_pb2 import DomainRolloutRecord

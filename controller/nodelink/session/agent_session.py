@@ -319,7 +319,7 @@ class AgentSession:
         link_manager.dispatcher.link_opened(link)
         link.on_answer = link_manager.connectivity.link_opened
         link_manager.attestation.link_opened(link)
-        link_manager.drift_corrector.link_opened(link)
+        link_manager.desired_state_sender.link_opened(link)
         link_manager.trust_updates.link_opened(link)
 
     # Established link.

@@ -119,7 +119,7 @@ class Reconnect:
         if self.link.awaits_first_report and not self._awaits_first_report():
             self.link.awaits_first_report = False
             self._link_manager.dispatcher.link_opened(self.link)
-            self._link_manager.drift_corrector.link_opened(self.link)
+            self._link_manager.desired_state_sender.link_opened(self.link)
 
     def _awaits_first_report(self) -> bool:
         state, link = self._link_manager.replica.state, self.link
@@ -203,7 +203,7 @@ class Reconnect:
         link.send(Response(lock_released=nodelink_pb2.LockReleased()))
         link_manager.dispatcher.link_opened(link)
         link_manager.attestation.link_opened(link)
-        link_manager.drift_corrector.link_opened(link)
+        link_manager.desired_state_sender.link_opened(link)
         log_fields = {"node": link.node, "reports": self._replay.applied}
         _log.info("node reconnected", extra=log_fields)
 

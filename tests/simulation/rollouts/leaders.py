@@ -137,7 +137,7 @@ class Leader:
         for name in sorted(names):
             self.queue(self._permit_waiters.pop(name, ()))
         if applied.holds_changed:
-            # As in `DriftCorrector`. The commit that ends a hold need not change any key that affects the nodes.
+            # As in `DesiredStateSender`. The commit that ends a hold need not change any key that affects the nodes.
             self.queue(self._held_nodes)
             self._held_nodes.clear()
         if applied.authority_changed or applied.holds_changed or applied.non_node_keys():

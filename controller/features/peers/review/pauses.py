@@ -11,8 +11,8 @@ from controller.fleet.revisions.decisions import RolloutId, Writer
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
 from controller.fleet.rollouts.controls import draft_user_stop, stop_locally
 from controller.fleet.rollouts.domain_rollouts import DomainRollout, domain_rollouts_in
-from controller.fleet.rollouts.gates import find_site_revision
 from controller.fleet.rollouts.jobs import read_job
+from controller.fleet.rollouts.preconditions import find_site_revision
 from controller.fleet.state_view import StateView
 from controller.sync.bundle.resources import Resource, find_relinked, find_resource
 from federation.state.applied import AppliedCommit

@@ -20,7 +20,7 @@ from controller.fleet.revisions.history import PolicyHistory, read_policy_histor
 from controller.fleet.revisions.merges import write_merge
 from controller.fleet.revisions.revision import Revision
 from controller.fleet.rollouts.domain_rollouts import RECORD_COLLECTIONS
-from controller.fleet.rollouts.gates import find_site_revision
+from controller.fleet.rollouts.preconditions import find_site_revision
 from controller.fleet.supply.platforms import get_required_payloads, release_contents
 from controller.fleet.supply.release_index import ReleaseIndex
 from controller.replica.replica import Replica

@@ -17,7 +17,7 @@ from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.membership import reassign_if_retagged
 from controller.fleet.desired.effective import get_policies_at_revisions
 from controller.fleet.revisions.history import read_policy_history
-from controller.fleet.rollouts.gates import find_site_revision
+from controller.fleet.rollouts.preconditions import find_site_revision
 from controller.fleet.twin.node import find_node
 from controller.replica.replica import Replica
 from controller.sync.bundle.resources import Resource

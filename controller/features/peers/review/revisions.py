@@ -5,7 +5,7 @@ from typing import Final
 
 from controller.fleet.audit.changes import truncate_value
 from controller.fleet.revisions.history import PolicyHistory
-from controller.fleet.rollouts.gates import find_site_revision
+from controller.fleet.rollouts.preconditions import find_site_revision
 from souverix.v1 import controller_pb2
 
 #: Maximum number of policies in the result, and of versions per policy.

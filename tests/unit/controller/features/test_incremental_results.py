@@ -251,7 +251,7 @@ def test_maintenance_queues_every_expiring_node_under_its_authority(steps: Steps
 @example(hand_back_and_take_over("wait"))
 def test_prefetch_plans_every_rollout_with_waiting_nodes(steps: Steps) -> None:
     root = root_controller()
-    state, links = root.state, Mock(drift_corrector=Mock(withheld={}))
+    state, links = root.state, Mock(desired_state_sender=Mock(withheld={}))
     prefetcher = prefetch.ReleasePrefetcher(mock_replica(root), links, Mock(downloads=0))
     for applied in run_steps(root, [("policy", "a"), *steps]):
         prefetcher.on_commit(applied)

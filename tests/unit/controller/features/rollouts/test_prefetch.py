@@ -49,7 +49,7 @@ class Surroundings:
 
     def __init__(self, controller: Controller, *nodes: str) -> None:
         self.links = {node: _Link() for node in nodes}
-        self.drift_corrector = self
+        self.desired_state_sender = self
         self.withheld: dict[str, bytes] = {}
         self.downloads = 0
         self.fetched: list[str] = []

@@ -6,7 +6,7 @@ from controller.features.policies.risks import NodeUpdate
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.states import StepPhase
 from controller.fleet.assignment.stepping import StartResult
-from controller.fleet.rollouts.gates import describe_changed_release
+from controller.fleet.rollouts.preconditions import describe_changed_release
 from federation.events.aspects import ARTIFACT, EXISTENCE
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2

@@ -57,7 +57,7 @@ _DOMAIN_ASPECTS = rules.DOMAIN_ASPECTS | {TIMESTAMP_CAP, AUTHORITY, WRAPPED_SECR
 _DELETABLE_PREFIXES = ("policies/", "artifacts/")
 
 
-class DriftCorrector:
+class DesiredStateSender:
     """Sends desired states while this replica is leader."""
 
     def __init__(self, replica: Replica, links: Links) -> None:
