@@ -36,6 +36,7 @@ from federation.events.aspects import (
     TIMESTAMP_CAP,
     WRAPPED_SECRET_KEY,
 )
+from federation.events.identifiers import Aspect
 from federation.state.applied import AppliedCommit
 from souverix.agent.v1 import action_pb2, nodelink_pb2
 from souverix.trust.secret_messages import desired_state_digest
@@ -48,10 +49,10 @@ MAX_WAIT_S = 600.0
 PERMIT_RETRY_S = 30.0
 
 #: Aspects that affect the desired state of a single node. Most reports do not, so they are handled separately.
-_NODE_ASPECTS = rules.NODE_ASPECTS - {ACTUAL_STATE, LINK_STATE}
+_NODE_ASPECTS: frozenset[Aspect] = rules.NODE_ASPECTS - {ACTUAL_STATE, LINK_STATE}
 
 #: Aspects that affect all nodes in a domain and its subdomains.
-_DOMAIN_ASPECTS = rules.DOMAIN_ASPECTS | {TIMESTAMP_CAP, AUTHORITY, WRAPPED_SECRET_KEY}
+_DOMAIN_ASPECTS: frozenset[Aspect] = rules.DOMAIN_ASPECTS | {TIMESTAMP_CAP, AUTHORITY, WRAPPED_SECRET_KEY}
 
 #: Subject prefixes of the resources whose deletion affects desired state.
 _DELETABLE_PREFIXES = ("policies/", "artifacts/")

@@ -43,7 +43,6 @@ class _Tally:
     failed: set[str] = field(default_factory=set)
     others: set[str] = field(default_factory=set)
 
-    @property
     def has_failed_widely(self) -> bool:
         return has_failed_widely(len(self.failed), len(self.others))
 
@@ -134,7 +133,7 @@ class BrakeReconciler(Reconciler[_ChangeId | str]):
         if tally is None or not tally.failed:
             self._tallies.pop(change, None)
             return None
-        if not tally.has_failed_widely:
+        if not tally.has_failed_widely():
             return None
         if (delay_s := tally.settled_s - time.monotonic()) > 0:
             return delay_s
@@ -143,7 +142,7 @@ class BrakeReconciler(Reconciler[_ChangeId | str]):
             self.queue.add_all(other for other in self._count(subject) if other != change)
             if len(tally.others) >= 2 * len(tally.failed):
                 return None
-        if not tally.has_failed_widely:
+        if not tally.has_failed_widely():
             return None
         brake, component = change
         reason = (

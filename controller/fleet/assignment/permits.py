@@ -67,6 +67,8 @@ RECHECK_MS: Final = 2_000
 #: The actions that can interrupt a node's service. Decommissioning steps run on nodes that are already out of service.
 _DISRUPTIVE_ACTIONS: Final = ("apply_desired_state", "restart", "run_script")
 
+_CONNECTED_MODES: Final[tuple[int, ...]] = (Mode.LIVE, Mode.DELAYED)
+
 _STEP_PREFIX: Final = "step-"
 
 #: Maps the names of the components that a node must change to digests of their targets.
@@ -264,7 +266,7 @@ class PermitDrafter:
             return _runs_change(proposal, domain, running_ids)
         link = LINK_STATE.read(proposal, domain, f"nodes/{node}")
         is_restored = proposal.identity.incarnation != FIRST_INCARNATION
-        return is_restored and link is not None and link.mode in (Mode.LIVE, Mode.DELAYED)
+        return is_restored and link is not None and link.mode in _CONNECTED_MODES
 
     def _release(self, domain: str, node: str, changes: Changes) -> None:
         """Returns a node's permit. `changes` are those that the node has not made, which are retried later."""

@@ -56,10 +56,15 @@ _AUTOMATIC: Final = frozenset({_K.STEP, _K.ROLLBACK, _K.EDIT, _K.JOB})
 _ORDINARY: Final = _AUTOMATIC | {_K.REPAIR, _K.COMMAND}
 _FORWARD: Final = frozenset({_K.STEP, _K.PIN, _K.JOB})
 
-_RESTRICTIONS: Final = (aspects.DOMAIN_SPEC, aspects.ROLLOUT_EXCEPTION, *REVISION_ASPECTS)
-_DECISIONS: Final = tuple(REVISION_ASPECTS)
-_RELEASES: Final = (aspects.SUPPLY_POLICY, aspects.ARTIFACT, aspects.ARTIFACT_VERDICT, aspects.RELEASE_CLAIM)
-_PROGRESS: Final = (aspects.NODE_ASSIGNMENT, aspects.ACTUAL_STATE)
+_RESTRICTIONS: Final[Sequence[Aspect]] = (aspects.DOMAIN_SPEC, aspects.ROLLOUT_EXCEPTION, *REVISION_ASPECTS)
+_DECISIONS: Final[Sequence[Aspect]] = tuple(REVISION_ASPECTS)
+_RELEASES: Final[Sequence[Aspect]] = (
+    aspects.SUPPLY_POLICY,
+    aspects.ARTIFACT,
+    aspects.ARTIFACT_VERDICT,
+    aspects.RELEASE_CLAIM,
+)
+_PROGRESS: Final[Sequence[Aspect]] = (aspects.NODE_ASSIGNMENT, aspects.ACTUAL_STATE)
 _EXCEPTION: Final = "`rollout override`, or `--override-constraints` for a command"
 
 #: The order is that in which statuses list the waits.
