@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from controller.features.rollouts.status import build_rollout_message
+from controller.fleet.gate.rules import Gate
 from controller.fleet.state_view import exists
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
@@ -92,7 +93,8 @@ class AtRest:
 
     def _check_reason(self, twin: Twin, name: str, wanted: Values) -> None:
         """I27: a component that is out of date is reported as such, and all reported reasons are true."""
-        rollouts, component, delays = self._rollouts, twin.node.components[name], list_delays(twin.drift)
+        rollouts, component = self._rollouts, twin.node.components[name]
+        delays = list_delays(twin.drift, Gate(self._state, lambda *_: rollouts.nodes, twin.drift.now_ms))
         described = f"{twin.node.name} runs {name} {component.values} instead of {wanted}"
         for delay in delays:
             require(self._is_true(twin, delay), "I27", f"{described}, and nothing explains why {delay.message}")
@@ -109,7 +111,7 @@ class AtRest:
     def _is_true(self, twin: Twin, delay: drift_pb2.DriftDelay) -> bool:
         rollouts = self._rollouts
         if delay.reason == drift_pb2.DELAY_REASON_BLOCKED and "failed update" in delay.message:
-            return twin.node.has_failed
+            return any(component.failures for component in twin.node.components.values())
         if delay.reason == drift_pb2.DELAY_REASON_BLOCKED:
             return (
                 rollouts.groups.awaits_partner(twin.node)
@@ -119,6 +121,11 @@ class AtRest:
         if delay.reason == drift_pb2.DELAY_REASON_GUARDED:
             specs = map(twin.declaration.merge, (self.export, rollouts.specs(twin.pins)))
             return any(self._is_guarded(twin, *entry) for spec in specs for entry in spec.items())
+        if delay.reason == drift_pb2.DELAY_REASON_PAUSED and not delay.policy:
+            paused = (
+                name for name, status in self.statuses.items() if status.state == rollout_pb2.ROLLOUT_STATE_PAUSED
+            )
+            return any(f"{name} is paused" in delay.message for name in paused)
         if not delay.policy:
             return False  # At rest, every edit without a rollout has reached the online nodes.
         policy, status = next(e for e in self.export if e.name == delay.policy), self.statuses[delay.policy]
