@@ -9,9 +9,8 @@ import pytest
 from controller.fleet.commands.deliverer import Deliverer, Effect, SendCommand
 from controller.sync.bundle import importer
 from controller.sync.driver import SessionDriver
-from federation.sync import outbox
-from federation.sync.effects import Ingest
 from souverix.v1.command_pb2 import ListDeliveriesRequest
+from tests.fleet.backlogs import disconnect, sync_until_withdrawal, use_small_batches
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller
 from tests.fleet.sites import Daemon, Sites
 from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
@@ -19,11 +18,7 @@ from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replic
 
 @pytest.fixture(autouse=True)
 def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Transfers each commit in its own frame or proposal, as if there were a large backlog between them."""
-    monkeypatch.setattr(outbox, "can_join", lambda *_: False)
-    monkeypatch.setattr(outbox, "MAX_BATCHES_PER_FRAME", 1)
-    monkeypatch.setattr(importer, "MAX_PROPOSAL_BYTES", 1)
-    monkeypatch.setattr(importer, "MAX_PROPOSALS_IN_FLIGHT", 1)
+    use_small_batches(monkeypatch)
 
 
 @pytest.fixture
@@ -78,31 +73,6 @@ def test_a_reconnected_zone_skips_a_cancelled_command(
     sites.wait(RECONNECT_TIME_S + 10)
 
     assert_only_a_new_command_is_sent(sites, zone, node, sent)
-
-
-def sync_until_withdrawal(sites: Sites, zone: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Connects a disconnected zone, and cuts its link at the first event that contains the word "mistake"."""
-    ingest, has_stalled = SessionDriver._ingest, asyncio.Event()  # noqa: SLF001 wrapped below
-
-    async def stall(self: SessionDriver, effect: Ingest) -> None:
-        is_cut_link = self.session.scope.own_domain == zone.name and not self.is_child
-        if is_cut_link and (has_stalled.is_set() or "mistake" in str(effect.batches)):
-            has_stalled.set()
-            await asyncio.Event().wait()
-        await ingest(self, effect)
-
-    with monkeypatch.context() as patch:
-        patch.setattr(SessionDriver, "_ingest", stall)
-        sites.fleet.heal(zone)
-        sites.wait_until(has_stalled.is_set, step_s=1)
-        sites.wait(1)
-        sites.fleet.partition(zone)
-    sites.wait(1)
-
-
-def disconnect(sites: Sites, zone: Controller) -> None:
-    sites.fleet.partition(zone)
-    sites.wait(30)
 
 
 def interrupt_backlog(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> tuple[Controller, Daemon]:

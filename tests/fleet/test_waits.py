@@ -5,8 +5,8 @@ import re
 import pytest
 
 from souverix.v1.drift_pb2 import DELAY_REASON_HELD
+from tests.fleet.backlogs import disconnect, sync_until_withdrawal, use_small_batches
 from tests.fleet.sites import Sites, Strategy, format_window
-from tests.fleet.test_backlog_holds import disconnect, small_batches, sync_until_withdrawal  # noqa: F401
 
 STRATEGY = {"maxUnavailable": 2, "soakTime": "10s"}
 
@@ -50,6 +50,7 @@ def test_a_node_whose_rollout_step_an_incomplete_backlog_holds_is_shown_as_held(
     sites: Sites, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The zone owns the policy and has two free slots."""
+    use_small_batches(monkeypatch)
     root, zone = sites.fleet.root, sites.fleet.add_controller("zone")
     node = sites.add_node("n1", zone)
     sites.start(STRATEGY, "zone/sip")
@@ -126,3 +127,19 @@ def test_one_command_says_why_a_node_waits_and_its_remedy_works(
     (remedy,) = re.findall(r"to proceed: +souverixctl (.*)", summary)
     sites.ctl(remedy)
     sites.wait_until(lambda: node.version == "2.0", timeout_s=120)
+
+
+def test_a_wait_names_its_author_only_to_the_viewers_of_the_authors_domain(sites: Sites) -> None:
+    zone = sites.fleet.add_controller("zone")
+    sites.add_node("n1", zone)
+    viewer = sites.fleet.add_user("vera", "viewer", "zone")
+    sites.ctl("set domain global --freeze '2020-01-01/2099-01-01 audit' --yes")
+    sites.push("2.0", None)
+    sites.wait(20)
+
+    def describe(user: str) -> str:
+        return sites.fleet.root.ctl("describe node n1 --summary", user=user).out
+
+    assert "set by user:" in describe(sites.fleet.root.admin)
+    assert "FREEZE" in describe(viewer)
+    assert "set by user:" not in describe(viewer)

@@ -5,12 +5,11 @@ import time
 
 import pytest
 
-from federation.sync import outbox
 from souverix.node.main import main as souverix_node
+from tests.fleet.backlogs import disconnect, sync_until_withdrawal, use_small_batches
 from tests.fleet.fleet import Controller
 from tests.fleet.runtime import run_command
 from tests.fleet.sites import Daemon, Sites
-from tests.fleet.test_backlog_holds import disconnect, sync_until_withdrawal
 
 ONE = {"maxUnavailable": 1, "soakTime": "10s"}
 SLOW = {"maxUnavailable": 1, "soakTime": "120s"}
@@ -19,9 +18,7 @@ LAB_FIRST = ONE | {"waves": [{"nodeFilter": "id = lab"}]}
 
 @pytest.fixture
 def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Transfers each commit in its own frame, as if there were a large backlog between them."""
-    monkeypatch.setattr(outbox, "can_join", lambda *_: False)
-    monkeypatch.setattr(outbox, "MAX_BATCHES_PER_FRAME", 1)
+    use_small_batches(monkeypatch)
 
 
 def freeze(sites: Sites) -> None:

@@ -113,7 +113,8 @@ class NodeReads(ServicePart):
             if (past_home := find_node_placement(state_view, subject)) is not None:
                 self._replica.authorizer.check_domain(method_for_request(request), caller, past_home.domain)
         with_drift = _needs_drift(request.read_mask)
-        waits = NodeWaits(state_view, freshness, None if request.HasField("as_of_time") else self._replica.nodes)
+        index = None if request.HasField("as_of_time") else self._replica.nodes
+        waits = NodeWaits(state_view, freshness, index, self._replica.authorizer.build_visibility_predicate(caller))
         node = build_full_node(state_view, subject, freshness, waits, with_drift=with_drift)
         if not request.HasField("as_of_time"):
             local_events = self._replica.histories.get_transitions(subject, LOCAL_EVENT)
@@ -263,7 +264,7 @@ def build_full_node(
     node.effective_desired_state.decided_by.update(sources_by_path(desired_state))
     node.assigned_revisions.update({policy.name: policy.revision for policy in assignment.effective.policies})
     node.steps.extend(describe_steps(state_view, node.domain, subject))
-    waits = waits or NodeWaits(state_view, freshness, None)
+    waits = waits or NodeWaits(state_view, freshness, None, is_visible=lambda _: False)
     waits.fill_change_blocker(node, assignment)
     for field, version in get_declared_versions(desired_state.desired).items():
         if supply_policy.admits(node.domain, version, field.component):

@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from controller.auth.authorizer import DomainVisibility
 from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.gate.case import Wait
 from controller.fleet.gate.changes import Change, ChangeKind
@@ -28,11 +29,13 @@ class NodeWaits:
     """Asks the gate about nodes.
 
     `index` is the node index, which describes only the committed state. Without it, the answers omit redundancy groups,
-    waves, slots, jobs and commands.
+    waves, slots, jobs and commands. `is_visible` selects the domains whose principals the answers may name.
     """
 
-    def __init__(self, state_view: StateView, freshness: Freshness, index: LiveColumns | None) -> None:
-        self._freshness, self._index = freshness, index
+    def __init__(
+        self, state_view: StateView, freshness: Freshness, index: LiveColumns | None, is_visible: DomainVisibility
+    ) -> None:
+        self._freshness, self._index, self._is_visible = freshness, index, is_visible
         self._gate = Gate(state_view, index.groups.find_known_nodes if index else lambda *_: (), freshness.now_ms)
 
     def fill_change_blocker(self, message: node_pb2.Node, node: AssignedNode) -> None:
@@ -54,7 +57,7 @@ class NodeWaits:
                 # Whose turn it is there is unknown.
                 waits[:] = [*(wait for wait in waits if wait not in turns.values()), link_wait]
         message.drift.delays.extend(explain_delays(drift, changes))
-        message.waits.extend(build_wait_messages(node, [*changes, *requests]))
+        message.waits.extend(build_wait_messages(node, [*changes, *requests], self._is_visible))
 
     def _find_turns(self, node: AssignedNode) -> Turns:
         index = self._index

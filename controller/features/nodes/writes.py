@@ -283,7 +283,8 @@ async def write_node(replica: Replica, change: NodeWrite, caller: Caller, *, wit
             until_ms = freshness.confirmed_ms(reply.node.domain, until_ms)
             reply.node.drift.CopyFrom(drift.to_message(details=True, until_ms=until_ms))
             fill_drift_gauge_time(reply.node, freshness, has_limits=drift.has_limits)
-            NodeWaits(state_view, freshness, None).fill(reply.node, drift)
+            is_visible = replica.authorizer.build_visibility_predicate(caller)
+            NodeWaits(state_view, freshness, None, is_visible).fill(reply.node, drift)
 
     return await write(replica, change.request, caller, change.domain, change.subject, change.decide, fill_reply)
 

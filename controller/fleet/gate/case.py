@@ -32,6 +32,8 @@ class Wait(NamedTuple):
     components: frozenset[str] | None = None
     #: The principal who caused the wait, if known.
     author: str = ""
+    #: The domain in which `author` acted. Only its viewers may see `author`.
+    author_domain: str = ""
     #: The earliest time at which the wait can end by itself, in milliseconds since the epoch, or None.
     end_ms: int | None = None
     #: The command that ends the wait, if there is one.

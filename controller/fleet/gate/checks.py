@@ -86,7 +86,8 @@ def check_maintenance(case: Case) -> Iterator[Wait]:
 def _build_lifecycle_wait(case: Case, reason: drift_pb2.WaitReason, predicate: str) -> Wait:
     lifecycle = case.lifecycle
     message = ": ".join(filter(None, (f"the node {predicate}", lifecycle.reason)))
-    return Wait(reason, message, author=lifecycle.decided_by, end_ms=optional_ms(lifecycle, "expire_time"))
+    end_ms = optional_ms(lifecycle, "expire_time")
+    return Wait(reason, message, author=lifecycle.decided_by, author_domain=case.node.domain, end_ms=end_ms)
 
 
 def check_assignment(case: Case) -> Iterator[Wait]:
@@ -104,16 +105,16 @@ def check_observe_only(case: Case) -> Iterator[Wait]:
     for level in case.restrictions.levels:
         if level.blocker:
             remedy = f"souverixctl set domain {level.name.removeprefix('domains/')} --no-observe-only"
-            author = _find_author(case, level, DomainSpec(observe_only=True))
-            yield Wait(drift_pb2.WAIT_REASON_OBSERVE_ONLY, level.blocker, author=author, remedy=remedy)
+            wait = Wait(drift_pb2.WAIT_REASON_OBSERVE_ONLY, level.blocker, remedy=remedy)
+            yield _add_author(case, wait, level, DomainSpec(observe_only=True))
 
 
 def check_freezes(case: Case) -> Iterator[Wait]:
     """The wait lasts until all freezes and windows allow the change."""
     for level in case.restrictions.levels:
         for freeze, message in list_active_freezes(level, case.now_ms):
-            author = _find_author(case, level, DomainSpec(freezes=[freeze]))
-            yield _build_timed_wait(case, drift_pb2.WAIT_REASON_FREEZE, message)._replace(author=author)
+            wait = _build_timed_wait(case, drift_pb2.WAIT_REASON_FREEZE, message)
+            yield _add_author(case, wait, level, DomainSpec(freezes=[freeze]))
 
 
 def check_windows(case: Case) -> Iterator[Wait]:
@@ -123,8 +124,8 @@ def check_windows(case: Case) -> Iterator[Wait]:
         return
     closed_windows = list(iter_closed_windows(levels, now_ms))
     for level, message in closed_windows:
-        author = _find_author(case, level, DomainSpec(constraints={"maintenance_window": "any"}))
-        yield _build_timed_wait(case, drift_pb2.WAIT_REASON_WINDOW, message)._replace(author=author)
+        wait = _build_timed_wait(case, drift_pb2.WAIT_REASON_WINDOW, message)
+        yield _add_author(case, wait, level, DomainSpec(constraints={"maintenance_window": "any"}))
     if not (closed_windows or any(level.blocker or list_active_freezes(level, now_ms) for level in levels)):
         duration = f"{case.duration_ms / 60_000:.0f} minutes"
         message = f"an update takes about {duration} and would not finish within the allowed period"
@@ -157,10 +158,10 @@ def _build_timed_wait(case: Case, reason: drift_pb2.WaitReason, message: str) ->
     return Wait(reason, message, end_ms=end_ms, remedy=case.format_rollout_command("override", *_REASON_OPTION))
 
 
-def _find_author(case: Case, level: ConstraintLevel, setting: DomainSpec) -> str:
-    """Returns who has set the one field that `setting` has, if the level is a domain's."""
+def _add_author(case: Case, wait: Wait, level: ConstraintLevel, setting: DomainSpec) -> Wait:
+    """Adds who has set the one field that `setting` has, if the level is a domain's."""
     key = Key(level.name.removeprefix("domains/"), level.name, DOMAIN_SPEC)
-    return find_author(case.node.state_view.siblings(key), setting)
+    return wait._replace(author=find_author(case.node.state_view.siblings(key), setting), author_domain=key.domain)
 
 
 # The rollout.
@@ -220,7 +221,8 @@ def _build_stop_wait(case: Case, reason: drift_pb2.WaitReason, decisions: Decisi
         message += f": {stop.reason}" if stop.reason and stop.domain == case.node.domain else ""
     options = ("--in", stop.domain) if stop.is_local else ()
     remedy = case.format_rollout_command("retry" if stop.abort else "resume", *options, source=policy)
-    return Wait(reason, message, author=stop.principal if is_manual(stop) else "", remedy=remedy)
+    domain = stop.domain if stop.is_local else (policy or case.change.source).split("/")[1]
+    return Wait(reason, message, author=stop.principal if is_manual(stop) else "", author_domain=domain, remedy=remedy)
 
 
 def check_brake(case: Case) -> Iterator[Wait]:
@@ -260,7 +262,7 @@ def _check_unwanted_revisions(case: Case) -> Iterator[Wait]:
         wait = Wait(drift_pb2.WAIT_REASON_REPLACEMENT, unwanted.describe())
         if undo := unwanted.undo:
             remedy = "" if undo.is_approved else case.format_rollout_command("approve", source=unwanted.policy)
-            wait = wait._replace(author=undo.record.author, remedy=remedy)
+            wait = wait._replace(author=undo.record.author, author_domain=undo.rollout.owner, remedy=remedy)
         yield from _limit_to(case, wait, unwanted.components)
 
 

@@ -1,6 +1,6 @@
 """Lists the changes that have not started on a node, with the reasons why they wait."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from controller.fleet.assignment.assigned import AssignedNode
@@ -68,7 +68,9 @@ def iter_requested_changes(node: AssignedNode, gate: Gate, turns: Turns) -> Iter
             yield PendingChange(change, gate.find_waits(node, change))
 
 
-def build_wait_messages(node: AssignedNode, changes: Iterable[PendingChange]) -> Iterator[drift_pb2.NodeWait]:
+def build_wait_messages(
+    node: AssignedNode, changes: Iterable[PendingChange], is_visible: Callable[[str], bool]
+) -> Iterator[drift_pb2.NodeWait]:
     """Builds `Node.waits`. If the controller offers a change, the node itself may still have a reason to wait."""
     for change, waits in changes:
         for wait in waits or _iter_local_waits(node, change):
@@ -78,7 +80,7 @@ def build_wait_messages(node: AssignedNode, changes: Iterable[PendingChange]) ->
                 revision=change.revision,
                 components=sorted(wait.components or change.components or ()),
                 message=wait.message,
-                principal=wait.author,
+                principal=wait.author if wait.author and is_visible(wait.author_domain) else "",
                 end_time=None if wait.end_ms is None else timestamp(wait.end_ms),
                 remedy=wait.remedy,
             )

@@ -27,6 +27,7 @@ from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, DOMAIN_SPEC, 
 from federation.events.identifiers import Aspect
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import action_pb2
+from souverix.internal.v1 import event_pb2
 from souverix.internal.v1.assignment_pb2 import NodePolicyStatus, NodePolicyStatuses
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.support.fakes.memory_controller import ROOT, root_controller
@@ -244,3 +245,13 @@ def site_during_update() -> AssignmentHarness:
     site.edit(V2)
     assert site.step() is StartResult.TOOK_SLOT
     return site
+
+
+def restore(site: AssignmentHarness, end: int | None = None) -> list[event_pb2.Commit]:
+    """Restores the commits before `end`, by default all, and returns the lost ones."""
+    root, end = site.root, len(site.root.commits) if end is None else end
+    lost_commits = root.commits[end:]
+    root.now_ms += 1000
+    root.set_back(end)
+    root.continue_after_incarnation(root.identity.incarnation)
+    return lost_commits

@@ -29,20 +29,11 @@ from tests.unit.controller.fleet.assignment.assigned_node import (
     AssignmentHarness,
     component_spec,
     name_of,
+    restore,
     site_on_stable_revision,
 )
 
 Specs = dict[str, node_pb2.ComponentSpec]
-
-
-def restore(site: AssignmentHarness, end: int | None = None) -> list[event_pb2.Commit]:
-    """Restores the commits before `end`, by default all, and returns the lost ones."""
-    root, end = site.root, len(site.root.commits) if end is None else end
-    lost_commits = root.commits[end:]
-    root.now_ms += 1000
-    root.set_back(end)
-    root.continue_after_incarnation(root.identity.incarnation)
-    return lost_commits
 
 
 def recover(site: AssignmentHarness, commits: list[event_pb2.Commit]) -> None:

@@ -17,7 +17,7 @@ from controller.readmodel.changes import Changes
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.snapshot import Snapshot
 from tests.support.fakes.memory_controller import ROOT
-from tests.unit.controller.fleet.gate.test_rules import Situation
+from tests.unit.controller.fleet.gate.situations import Situation
 
 #: What the node has been through, and what happens afterwards.
 HISTORIES = ("other_update", "soak", "failure", "restore_hold", "guard", "release", "approval", "replacement")
