@@ -75,6 +75,24 @@ def test_the_owners_pause_holds_a_staged_rollout_that_would_deliver_the_change(s
     assert node.version == "2.0"
 
 
+def test_nodes_that_wait_for_another_policys_pause_do_not_keep_the_only_slot(sites: Sites) -> None:
+    first, second, updated = (sites.add_node(name) for name in ("n1", "n2", "n3"))
+    first.host.stop()
+    second.host.stop()
+    sites.push("2.0", None)
+    sites.wait_until(lambda: updated.version == "2.0")
+    sites.ctl("rollout pause global/sip")
+    first.host.start()
+    second.host.start()
+    sites.wait(20)
+
+    sites.ctl("create policy global/routes --config sip:route=new --max-unavailable 1 --soak-time 10s --yes")
+
+    sites.wait_until(lambda: "route" in json.loads(updated.config_file.read_text()), timeout_s=90)
+    assert not first.versions
+    assert not second.versions
+
+
 def test_a_site_can_resume_a_paused_deletion(sites: Sites) -> None:
     root, island = sites.fleet.root, sites.fleet.add_air_gapped_controller("island")
     root.ctl("create policy global/base --version sip=1.0 --yes")

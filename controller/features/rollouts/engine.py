@@ -110,6 +110,8 @@ class _ActiveRollout(NamedTuple):
     nodes: RolloutNodes
     #: The kinds of node change that trigger re-evaluation. A node that is behind its target always triggers it.
     wakes_on: NodeChange
+    #: The rows of the nodes whose steps the gate has denied, least recent denial first.
+    denied_rows: dict[int, None]
 
 
 class Engine:
@@ -293,9 +295,11 @@ class Engine:
             local_nodes,
         )
         update = update._replace(stop=update.stop or site_stop)
+        denied_rows = active_rollout.denied_rows if active_rollout and active_rollout.nodes is nodes else {}
+        selection = selection._replace(denied_rows=np.fromiter(denied_rows, np.int64, len(denied_rows)))
         if not update.is_finished:
             self._active_rollouts.setdefault(domain_rollout.domain, {})[domain_rollout] = _ActiveRollout(
-                nodes, _wake_triggers(rollout, selection)
+                nodes, _wake_triggers(rollout, selection), denied_rows
             )
         steps_to_start = (
             selection.steps_to_start(update.slots, is_covered=update.is_within_budget) if can_deliver else []
@@ -332,14 +336,20 @@ class Engine:
             self._write_update(proposal, rollout, update, unconfirmed=unconfirmed)
         if not starts:
             return None
-        groups = self._read_model.groups
+        groups, on_denial = self._read_model.groups, partial(self._record_denial, domain_rollout)
         if rollout.job:
-            start_job_steps(proposal, rollout, rollout.job, starts, self._controller, groups)
+            start_job_steps(proposal, rollout, rollout.job, starts, self._controller, groups, on_denial)
             return None
         remaining_starts = start_policy_steps(
-            proposal, rollout, starts, self._controller, groups, unconfirmed=unconfirmed
+            proposal, rollout, starts, self._controller, groups, on_denial, unconfirmed=unconfirmed
         )
         return decision._replace(update=None, starts=remaining_starts) if remaining_starts else None
+
+    def _record_denial(self, domain_rollout: DomainRollout, node: str) -> None:
+        active_rollout = self._active_rollouts.get(domain_rollout.domain, {}).get(domain_rollout)
+        if active_rollout and (row := self._read_model.columns.ids.find_row(node)) is not None:
+            active_rollout.denied_rows.pop(row, None)
+            active_rollout.denied_rows[row] = None
 
     def _find_new_site_failure(self, rollout: Rollout, tree_view: RolloutTreeView, now_ms: int) -> AutomaticStop | None:
         """Returns the owner's stop for a site's failure on a revision that is not yet known to work elsewhere."""

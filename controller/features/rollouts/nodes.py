@@ -153,6 +153,8 @@ class RolloutSelection(NamedTuple):
     group_room: Rows = np.empty(0, np.int64)
     #: The indexes of the nodes that an incomplete backlog keeps from starting.
     held_indexes: Rows = np.empty(0, np.int64)
+    #: The rows of the nodes whose steps the gate has denied, least recent denial first.
+    denied_rows: Rows = np.empty(0, np.int64)
 
     def flag_mask(self, name: str) -> Mask:
         """Returns the value of the boolean `NodeClass` field `name` for every node."""
@@ -251,13 +253,20 @@ class RolloutSelection(NamedTuple):
         return self.flag_mask("needs_update") & ~self.flag_mask("has_slot")
 
     def _sort_by_priority(self, mask: Mask) -> Rows:
-        """Returns the indexes in `mask`: unavailable group members first, and otherwise earliest wave first."""
+        """Returns the indexes in `mask`: unavailable group members first, and otherwise earliest wave first.
+
+        Nodes that the gate has denied come last and take turns, so that they cannot keep a slot from another node.
+        """
         indexes = np.flatnonzero(mask)
         priorities = self.waves[indexes]
         if self.group_limits is not None:
             is_unavailable = self.group_limits.is_unavailable(self.rows[indexes])
             priorities = priorities - is_unavailable * (MAX_WAVES + 1)
-        return indexes[np.argsort(priorities, kind="stable")]
+        if not (len(self.denied_rows) and len(indexes)):
+            return indexes[np.argsort(priorities, kind="stable")]
+        turns = np.zeros(max(self.rows.max(), self.denied_rows.max()) + 1, np.int64)
+        turns[self.denied_rows] = np.arange(1, len(self.denied_rows) + 1)
+        return indexes[np.lexsort((priorities, turns[self.rows[indexes]]))]
 
     def _get_earliest_starts(self, mask: Mask, limit: int) -> list[StepStart]:
         """Returns the steps for up to `limit` nodes in `mask`, in the order of `_sort_by_priority`."""

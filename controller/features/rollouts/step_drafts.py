@@ -1,6 +1,6 @@
 """Drafts the steps that the engine has chosen. The engine only proposes them, and the gate decides."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from controller.features.rollouts.counts import NODE_STATES, count_nodes
@@ -38,10 +38,14 @@ def start_policy_steps(
     starts: Sequence[StepStart],
     controller: str,
     groups: GroupIndex,
+    on_denial: Callable[[str], None],
     *,
     unconfirmed: bool,
 ) -> Sequence[StepStart]:
-    """Adds up to `STEPS_PER_COMMIT` node updates to the proposed commit, and returns the rest for the next commit."""
+    """Adds up to `STEPS_PER_COMMIT` node updates to the proposed commit, and returns the rest for the next commit.
+
+    `on_denial` receives the ID of each node that the gate makes wait.
+    """
     domain, principal = rollout.domain_rollout.domain, f"controller:{controller}"
     assignments = Assignments(proposal, domain)
     gate = Gate(proposal, groups.find_nodes, proposal.wall_ms)
@@ -50,6 +54,7 @@ def start_policy_steps(
             continue
         node = assignments.read_node(f"nodes/{start.node}")
         if gate.find_waits(node, propose_step(node, rollout.domain_rollout.name, start.node_class.revision)):
+            on_denial(start.node)
             continue
         last_step = find_step(node.record, rollout.domain_rollout.name)
         if start.node_class.is_broken and not (last_step and last_step.state in BROKEN_PHASES):
@@ -72,7 +77,13 @@ def start_policy_steps(
 
 
 def start_job_steps(
-    proposal: Proposal, rollout: Rollout, job: Job, starts: Sequence[StepStart], controller: str, groups: GroupIndex
+    proposal: Proposal,
+    rollout: Rollout,
+    job: Job,
+    starts: Sequence[StepStart],
+    controller: str,
+    groups: GroupIndex,
+    on_denial: Callable[[str], None],
 ) -> None:
     """Drafts a job's steps, and a single command that targets all of their nodes.
 
@@ -83,6 +94,7 @@ def start_job_steps(
         starts: The steps that the engine chose. Must not be empty.
         controller: This controller's ID, which is recorded as the command's issuer.
         groups: Finds the members of the nodes' redundancy groups.
+        on_denial: Receives the ID of each node that the gate makes wait.
     """
     domain, now_ms, principal = rollout.domain_rollout.domain, proposal.wall_ms, f"controller:{controller}"
     command_id = derive_command_id(principal, f"{domain} {job.name} {now_ms} {starts[0].node}")
@@ -93,6 +105,7 @@ def start_job_steps(
             continue
         node = assignments.read_node(f"nodes/{start.node}")
         if gate.find_waits(node, propose_job_step(job)):
+            on_denial(start.node)
             continue
         result = start_job_step(
             node,
