@@ -15,7 +15,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.attestation.boot_rules import KERNEL, ReleasedPrograms
 from controller.fleet.attestation.challenges import CHALLENGE_TTL_S, Challenge, Challenges
 from controller.fleet.attestation.counters import LastCounters
@@ -25,6 +24,7 @@ from controller.fleet.attestation.record import Submission, decide_attestation, 
 from controller.fleet.attestation.statement import StatementRejected
 from controller.fleet.attestation.states import AttestationEvidence, Integrity
 from controller.fleet.commands.targets import delivered_domains
+from controller.fleet.dispatch.desired_state import DesiredStates
 from controller.fleet.state_view import find_node_placement
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.nodelink.attestation_results import RejectionAuditQueue, draft_decision, draft_rejections

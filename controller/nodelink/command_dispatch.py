@@ -1,6 +1,6 @@
 """Delivers commands to nodes while this replica is the leader. Each delivery is recorded before the command is sent.
 
-This module performs the I/O. The decisions are made by `Deliverer` in `controller/fleet/commands/deliverer.py`.
+This module performs the I/O. The decisions are made by `Deliverer` in `controller/fleet/dispatch/deliverer.py`.
 
 The dispatcher works in rounds: it passes inputs to the deliverer, commits the resulting records, and then sends frames.
 A round normally starts after the commit that brings a command. An idle dispatcher instead runs the round on the drafted
@@ -21,11 +21,23 @@ from controller.errors.exceptions import JournalError
 from controller.eventlog.errors import LogError
 from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.assignment.backlog_holds import lift_backlog_holds
-from controller.fleet.assignment.desired_state import DesiredStates
-from controller.fleet.assignment.permits import PermitDrafter, awaits_permit
 from controller.fleet.assignment.restore_review import lift_hold
 from controller.fleet.commands.cancellations import read_cancellations
-from controller.fleet.commands.deliverer import (
+from controller.fleet.commands.delivery import OUTCOMES, Delivery, DeliveryTarget, Semantics
+from controller.fleet.commands.messages import (
+    CommandForNodes,
+    answer_from_result,
+    command_from_record,
+    delivery_from_message,
+    delivery_to_message,
+    get_command_subject,
+    get_delivery_key,
+    get_delivery_record,
+)
+from controller.fleet.commands.rejections import Rejections
+from controller.fleet.commands.targets import delivered_domains
+from controller.fleet.commands.window import CommandKey
+from controller.fleet.dispatch.deliverer import (
     AcknowledgeAnswer,
     Answered,
     CancelSeen,
@@ -46,20 +58,8 @@ from controller.fleet.commands.deliverer import (
     SendCancel,
     SendCommand,
 )
-from controller.fleet.commands.delivery import OUTCOMES, Delivery, DeliveryTarget, Semantics
-from controller.fleet.commands.messages import (
-    CommandForNodes,
-    answer_from_result,
-    command_from_record,
-    delivery_from_message,
-    delivery_to_message,
-    get_command_subject,
-    get_delivery_key,
-    get_delivery_record,
-)
-from controller.fleet.commands.rejections import Rejections
-from controller.fleet.commands.targets import delivered_domains
-from controller.fleet.commands.window import CommandKey
+from controller.fleet.dispatch.desired_state import DesiredStates
+from controller.fleet.dispatch.permits import PermitDrafter, awaits_permit
 from controller.fleet.gate.case import Wait
 from controller.fleet.gate.changes import describe_command
 from controller.fleet.gate.rules import Gate

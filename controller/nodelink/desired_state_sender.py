@@ -1,17 +1,17 @@
 """Pushes desired state to nodes without a command: edits, rollout steps and drift repairs.
 
 A node receives its desired state when its session is unlocked and whenever that state changes.
-`controller/fleet/assignment/desired_state.py` builds the content. Key rotations are sent along with it.
+`controller/fleet/dispatch/desired_state.py` builds the content. Key rotations are sent along with it.
 """
 
 import asyncio
 from collections.abc import Callable, Iterator
 from copy import deepcopy
 
-from controller.fleet.assignment.desired_state import DesiredStates, MaintainedState
-from controller.fleet.assignment.permits import find_recheck_ms
 from controller.fleet.assignment.redundancy_groups import read_permit
 from controller.fleet.assignment.report import read_latest_report
+from controller.fleet.dispatch.desired_state import DesiredStates, MaintainedState
+from controller.fleet.dispatch.permits import find_recheck_ms
 from controller.fleet.gate import rules
 from controller.fleet.state_view import set_time
 from controller.fleet.supply.config_files import add_labels

@@ -1,6 +1,6 @@
 """Requests and returns the permits for the desired states of grouped nodes.
 
-The rules are in `controller/fleet/assignment/permits.py`.
+The rules are in `controller/fleet/dispatch/permits.py`.
 """
 
 import time
@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
-from controller.fleet.assignment.desired_state import DesiredStates, MaintainedState
-from controller.fleet.assignment.permits import PermitDrafter, is_permit_outdated
+from controller.fleet.dispatch.desired_state import DesiredStates, MaintainedState
+from controller.fleet.dispatch.permits import PermitDrafter, is_permit_outdated
 from controller.fleet.gate.rules import Gate
 from controller.nodelink.link import Link
 from controller.nodelink.links import Links

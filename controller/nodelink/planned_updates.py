@@ -7,10 +7,10 @@ from collections.abc import Iterable
 from functools import reduce
 from typing import NamedTuple
 
-from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.attestation.baseline import CONFIGURATION, FILES, Update, add_planned_update
 from controller.fleet.attestation.policy import resolve_attestation_policy
 from controller.fleet.attestation.record import read_baseline
+from controller.fleet.dispatch.desired_state import DesiredStates
 from controller.fleet.state_view import StateView, timestamp
 from controller.replica.journal import Journal
 from controller.replica.retrying_commits import commit

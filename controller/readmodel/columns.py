@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from controller.fleet.gate.pending_changes import Turns
 from controller.fleet.state_view import StateView
-from controller.fleet.twin.waits import Turns
 from controller.readmodel.drift_cache import DIGEST_BYTES, DomainInputs, DriftComparison, RowInputs
 from controller.readmodel.ids import GROWTH_FRACTION, INITIAL_ROWS, IdIndex
 from controller.readmodel.node_summary import COLUMNS, NodeSummary, build_summary

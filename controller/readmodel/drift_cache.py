@@ -18,6 +18,7 @@ from typing import NamedTuple
 from controller.fleet.assignment import record
 from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.assignment.evidence import is_down
+from controller.fleet.assignment.policy_statuses import serialize_policy_statuses
 from controller.fleet.assignment.redundancy_groups import find_group_rule
 from controller.fleet.assignment.report import (
     find_collateral_failure,
@@ -87,7 +88,7 @@ class DriftComparison(NamedTuple):
     """The result of a comparison, valid for all nodes with the same inputs."""
 
     target_versions: ComponentVersions = ()
-    #: The result of `AssignedNode.serialize_policy_statuses`.
+    #: The result of `serialize_policy_statuses`.
     policy_statuses: bytes = b""
     #: True if the version guard is withholding a component that is not held.
     is_guarded: bool = False
@@ -228,7 +229,7 @@ def summarize_drift(drift: NodeDrift) -> DriftComparison:
     unknown = {name.partition(".")[0] for name in drift.unknown}
     return DriftComparison(
         drift.target_versions,
-        drift.node.serialize_policy_statuses(),
+        serialize_policy_statuses(drift.node),
         len(drift.guarded) > len(drift.held),
         drift.node.desired.desired.constraints.SerializeToString(deterministic=True),
         drift.policy.policy,

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from controller.fleet.commands.deliverer import Deliverer, Effect, SendCommand
+from controller.fleet.dispatch.deliverer import Deliverer, Effect, SendCommand
 from controller.sync.bundle import importer
 from controller.sync.driver import SessionDriver
 from souverix.v1.command_pb2 import ListDeliveriesRequest

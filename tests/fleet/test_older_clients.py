@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from controller.fleet.assignment.desired_state import DesiredStates
+from controller.fleet.dispatch.desired_state import DesiredStates
 from federation.events import aspects
 from federation.events.identifiers import Aspect
 from federation.writes.proposal import Proposal

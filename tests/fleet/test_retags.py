@@ -49,7 +49,7 @@ def test_a_new_manager_reassigns_a_node_that_its_predecessor_missed(
 ) -> None:
     zone, node = start_trial(sites)
     with monkeypatch.context() as patch:
-        patch.setattr("controller.fleet.assignment.tracking.reassign_if_retagged", lambda _: False)
+        patch.setattr("controller.fleet.dispatch.tracking.reassign_if_retagged", lambda _: False)
         sites.ctl("set node n1 --tag none")
         sites.wait(10)
     assert "domains/zone/policies/trial" in zone.node("n1").assigned_revisions

@@ -7,7 +7,7 @@ one.
 import sys
 from pathlib import Path
 
-from controller.fleet.assignment.desired_state import DesiredStates, MaintainedState
+from controller.fleet.dispatch.desired_state import DesiredStates, MaintainedState
 from controller.main import main
 from souverix.agent.v1 import action_pb2
 

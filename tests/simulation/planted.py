@@ -35,9 +35,9 @@ from controller.features.rollouts import progress as rollout_progress
 from controller.features.rollouts.budget import Ledger
 from controller.features.rollouts.engine import Engine
 from controller.fleet.assignment import assigned as assigned_module
-from controller.fleet.assignment import desired_state as desired_state_module
 from controller.fleet.assignment import guard, membership, restore_review
 from controller.fleet.assignment.redundancy_groups import Member
+from controller.fleet.dispatch import desired_state as desired_state_module
 from controller.fleet.gate import rules as gate_rules
 from controller.fleet.twin.drift import NodeDrift
 from federation.events.chain import is_pruned

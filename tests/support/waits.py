@@ -2,13 +2,13 @@
 
 from collections.abc import Callable
 
-from controller.fleet.assignment.desired_state import DesiredStates, MaintainedState
+from controller.fleet.dispatch.desired_state import DesiredStates, MaintainedState
 from controller.fleet.gate.case import Wait
+from controller.fleet.gate.drift_delays import explain_delays
+from controller.fleet.gate.pending_changes import list_declared_changes
 from controller.fleet.gate.rules import Gate
 from controller.fleet.state_view import StateView
 from controller.fleet.twin.drift import NodeDrift
-from controller.fleet.twin.drift_delays import explain_delays
-from controller.fleet.twin.waits import list_declared_changes
 from souverix.v1.drift_pb2 import WAIT_REASON_FREEZE, DriftDelay
 
 FROZEN = Wait(WAIT_REASON_FREEZE, "frozen")

@@ -6,12 +6,17 @@ from controller.auth.authorizer import DomainVisibility
 from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.gate.case import Wait
 from controller.fleet.gate.changes import Change, ChangeKind
+from controller.fleet.gate.drift_delays import explain_delays
+from controller.fleet.gate.pending_changes import (
+    Turns,
+    build_wait_messages,
+    iter_requested_changes,
+    list_declared_changes,
+)
 from controller.fleet.gate.rules import Gate
 from controller.fleet.state_view import StateView, set_time
 from controller.fleet.twin.drift import NodeDrift
-from controller.fleet.twin.drift_delays import explain_delays
 from controller.fleet.twin.freshness import Freshness
-from controller.fleet.twin.waits import Turns, build_wait_messages, iter_requested_changes, list_declared_changes
 from controller.readmodel.live_columns import LiveColumns
 from souverix.v1 import drift_pb2, node_pb2
 

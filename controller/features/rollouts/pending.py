@@ -10,8 +10,8 @@ from controller.features.rollouts.rollout import read_rollout, read_rollout_reco
 from controller.features.rollouts.waits import explain_turn
 from controller.features.rollouts.waves import Rows
 from controller.fleet.gate.case import Wait
+from controller.fleet.gate.pending_changes import Turns
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
-from controller.fleet.twin.waits import Turns
 from controller.readmodel.columns import Column, NodeColumns
 from controller.readmodel.redundancy_groups import GroupIndex
 from controller.readmodel.snapshot import Snapshot

@@ -19,7 +19,7 @@ from controller.features.rollouts.nodes import RolloutNodes
 from controller.features.rollouts.rollout import Rollout, read_rollout, read_rollout_record
 from controller.features.rollouts.waves import Rows, is_reachable
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
-from controller.fleet.assignment.desired_state import DesiredStates
+from controller.fleet.dispatch.desired_state import DesiredStates
 from controller.fleet.rollouts.domain_rollouts import DomainRollout, domain_rollouts_in, parse_record_subject
 from controller.fleet.supply.platforms import get_required_payloads
 from controller.fleet.supply.release_index import ReleaseIndex

@@ -19,10 +19,10 @@ from controller.features.rollouts.rollout import read_rollout, read_rollout_reco
 from controller.features.rollouts.waves import Rows
 from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.assignment.record import Assignment, needs_reassignment, serialize_outline, write_assignment
-from controller.fleet.assignment.tracking import advance_steps, needs_tracking
 from controller.fleet.audit.changes import changes_between
 from controller.fleet.audit.entries import add_changes
 from controller.fleet.connectivity.timing import MIN_GRACE_INTERVALS
+from controller.fleet.dispatch.tracking import advance_steps, needs_tracking
 from controller.fleet.gate import rules
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.twin.measurements import NodeChange

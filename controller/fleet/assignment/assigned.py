@@ -63,9 +63,8 @@ from controller.fleet.assignment.record import (
 from controller.fleet.assignment.redundancy_groups import GroupRule, find_group_rule
 from controller.fleet.assignment.report import LatestReport, compute_spec_digest, read_latest_report, was_interrupted
 from controller.fleet.assignment.restore_holds import UnexplainedComponent, find_unexplained_components
-from controller.fleet.assignment.rules import choose_rollback, id_or_empty
+from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.assignment.states import BROKEN_PHASES, UNAVAILABLE, UNSUCCESSFUL_PHASES, StepPhase
-from controller.fleet.assignment.unwanted_revisions import explain_unwanted_step, find_replacement_pin
 from controller.fleet.desired.change_rules import ConstraintLevel, get_inherited_constraints
 from controller.fleet.desired.effective import (
     EffectiveState,
@@ -101,11 +100,11 @@ from federation.events.identifiers import Key
 from federation.events.incarnations import get_start_time_ms
 from federation.state.backlog_holds import BacklogHold, BacklogHolds
 from federation.state.state import FederationState
-from souverix.internal.v1.assignment_pb2 import NodePolicyStatus, NodePolicyStatuses, StepComponent, TagSet
+from souverix.internal.v1.assignment_pb2 import StepComponent, TagSet
 from souverix.v1.domain_pb2 import DRIFT_CORRECTION_CORRECT
 from souverix.v1.node_pb2 import ComponentSpec
 
-_AWAITS_PINS = "the node's tags have changed, and the controller that manages its rollouts has not reassigned it yet"
+AWAITS_PINS = "the node's tags have changed, and the controller that manages its rollouts has not reassigned it yet"
 
 
 class Assignments:
@@ -555,7 +554,7 @@ class AssignedNode:
         return (
             not names.isdisjoint(self.rendered.held)
             and names.isdisjoint(self.render_with(policy, revision).held)
-            and all(self._runs(name, new_specs.get(name)) for name in names)
+            and all(self.runs_spec(name, new_specs.get(name)) for name in names)
         )
 
     def _is_pin_missing(self, policy: str) -> bool:
@@ -572,7 +571,7 @@ class AssignedNode:
             name
             for name, spec in self.effective.desired.components.items()
             if (state := self.report.get_component_state(name)).applied_spec_digest != compute_spec_digest(spec)
-            or (was_interrupted(state) and not self._runs(name, spec))
+            or (was_interrupted(state) and not self.runs_spec(name, spec))
         }
 
     def releases(self) -> set[tuple[str, str]]:
@@ -603,7 +602,7 @@ class AssignedNode:
 
     def _describe_wait(self) -> str:
         """Describes why the node's assignment is not up to date yet, or returns an empty string."""
-        wait = self._describe_replication_wait() or (_AWAITS_PINS if self.awaits_pins else "")
+        wait = self._describe_replication_wait() or (AWAITS_PINS if self.awaits_pins else "")
         return wait or explain_named_policy(self.current_declaration.override)
 
     def _describe_replication_wait(self) -> str:
@@ -760,12 +759,12 @@ class AssignedNode:
                 for effective in (self.effective, self._merge({policy: revision}), self.desired)
             )
             is_current = revision == id_or_empty(self.assignments.histories[policy].current)
-            is_catching_up = is_current and not component.is_held(desired_spec) and self._runs(name, desired_spec)
+            is_catching_up = is_current and not component.is_held(desired_spec) and self.runs_spec(name, desired_spec)
             if new_spec != old_spec and component.is_held(new_spec) and not is_catching_up:
                 return component.explain_hold(old_spec)
         return ""
 
-    def _runs(self, name: str, spec: ComponentSpec | None) -> bool:
+    def runs_spec(self, name: str, spec: ComponentSpec | None) -> bool:
         """Returns whether delivering `spec`, which is None if nothing is declared, would leave a component as it is."""
         expected = None if spec is None else self.report.expected_state(name, spec)
         return expected is None or self.is_running(expected)
@@ -830,7 +829,7 @@ class AssignedNode:
         }
         # The same holds for a pending configuration in which another source replaces some of the policy's keys.
         rendered_spec = self.render(new_state)
-        merge_result = _MergeResult(new_state, rendered_spec.guarded)
+        merge_result = MergeResult(new_state, rendered_spec.guarded)
         overridden_names.update(
             expected.name
             for expected in self.expected_components(rendered_spec, affected_names)
@@ -839,113 +838,8 @@ class AssignedNode:
         )
         return failed_names | (affected_names - overridden_names)
 
-    # Policy status.
 
-    def serialize_policy_statuses(self) -> bytes:
-        """Serializes the node's status for each staged policy. The read model stores it, so rollouts can count nodes
-        cheaply.
-        """
-        policy_statuses = NodePolicyStatuses(
-            pending_unstaged_policies=self._find_pending_unstaged_policies(),
-            needs_reassignment=self.has_tags_to_record or bool(self.find_lost_pin() or find_replacement_pin(self)),
-        )
-        if self.unexplained_components:
-            policy_statuses.held_changes = self.describe_held_changes()
-        if not self.assignments.staged:
-            return policy_statuses.SerializeToString()
-        failed_components = self.failed_components()
-        assigned_merge = _MergeResult(self.effective, self.rendered.guarded)
-        for policy, history in self.assignments.staged.items():
-            revisions = (self.pinned_revision(policy), id_or_empty(history.current), id_or_empty(history.stable))
-            if self._is_joining(history.target):
-                status = NodePolicyStatus(target=id_or_empty(history.target), changes=True, blocker=_AWAITS_PINS)
-                policy_statuses.policies[policy].CopyFrom(status)
-            elif any(self.is_selected_by(policy, revision) for revision in revisions):
-                policy_statuses.policies[policy].CopyFrom(
-                    self._build_policy_status(policy, assigned_merge, failed_components)
-                )
-        return policy_statuses.SerializeToString(deterministic=True)
-
-    def _is_joining(self, revision: Revision | None) -> bool:
-        """Returns whether a revision selects the node only by its current tags. The rollout must wait for the node."""
-        if not self.awaits_pins or revision is None or revision.is_deletion:
-            return False
-        return self.current_declaration.matches(revision.spec) and not self.declaration.matches(revision.spec)
-
-    def _find_pending_unstaged_policies(self) -> list[str]:
-        """Returns the unstaged policies with a component that the node can apply, but has neither applied nor runs."""
-        policies = [policy for policy in self.effective.policies if policy.name not in self.assignments.staged]
-        if not (policies and (names := self.unapplied_components())):
-            return []
-        pending_names = {
-            component.name
-            for component in self.expected_components(self.rendered, names)
-            if not self.is_running(component)
-        } | self.rendered.held
-        return sorted(policy.name for policy in policies if not pending_names.isdisjoint(policy.spec.components))
-
-    def _explain_unapplied(self, names: Iterable[str]) -> str:
-        """Returns why the report does not show the assigned spec of the named components, or an empty string."""
-        specs = self.rendered.components
-        for name in sorted(name for name in names if name in specs):
-            if not self.report.actual.ByteSize():
-                return "the node has not reported its state yet"
-            if (expected := self.report.expected_state(name, specs[name])) is None:
-                return f"the node does not have the component {name}"
-            if not self.is_running(expected):
-                return f"{name} differs from its assigned spec; see the node's drift"
-        return ""
-
-    def _is_change_guarded(self, policy: str) -> bool:
-        """Returns whether the guard keeps the node from running part of a rollout's untested change.
-
-        A step records this too, but not if it starts when nothing is left to test. For example, a zone that is updated
-        after a promotion, and then becomes an air-gapped site, must test the revision after all.
-        """
-        names = self.assignments.get_untested_change(policy).components & self.rendered.guarded.keys()
-        return not all(self._runs(name, self.effective.desired.components.get(name)) for name in names)
-
-    def _build_policy_status(
-        self, policy: str, assigned_merge: _MergeResult, failed_names: Iterable[str]
-    ) -> NodePolicyStatus:
-        """Builds the node's rollout status for one staged policy."""
-        history, pinned_id = self.assignments.histories[policy], self.pinned_revision(policy)
-        pinned_revision, target = self.assignments.revision(policy, pinned_id), id_or_empty(history.target)
-        status = NodePolicyStatus(pinned=pinned_id, target=target, holds_target=self.holds_target(policy))
-        status.partial_reason = self.explain_partial_change(policy)
-        if not status.holds_target:
-            status.components.extend(component.name for component in self.find_components_to_update(policy, target))
-            status.changes = bool(status.components or self.explain_held_update(policy, target))
-            status.blocker = self.explain_blocked_update(policy, target) or explain_unwanted_step(
-                self, policy, target, list(status.components)
-            )
-        if pinned_revision is not None and pinned_revision.is_aborted:
-            previous_id = (find_step(self.record, policy) or Step()).previous_revision
-            rollback_id = choose_rollback(history, pinned_revision, previous_id)
-            rollback = self.find_components_to_update(policy, rollback_id)
-            status.rollback_components.extend(component.name for component in rollback)
-            status.is_rollback_held = bool(self.explain_held_update(policy, rollback_id))
-        if history.target is not None and self.is_selected_by(policy, target):
-            target_result, declared_components = assigned_merge, history.target.spec.components
-            if pinned_id != target:
-                effective = self._merge({policy: target})
-                target_result = _MergeResult(effective, self.render(effective).guarded)
-            status.guarded = next(
-                (reason for name, reason in target_result.guarded.items() if name in declared_components), ""
-            )
-            if status.holds_target:
-                status.unapplied = self._explain_unapplied(declared_components)
-                status.is_change_guarded = bool(status.guarded) and self._is_change_guarded(policy)
-                if self.unexplained_components and (names := self.rendered.held.intersection(declared_components)):
-                    status.restore_hold = target_result.guarded.get(min(names), "")
-            status.has_failed = any(name in declared_components for name in failed_names)
-            source = target_result.overriding_source(policy)
-            status.overridden_by = OVERRIDE if source == self.subject else source
-            status.is_version_overridden = bool(source) and target_result.has_other_version(policy)
-        return status
-
-
-class _MergeResult:
+class MergeResult:
     """The merged state for one set of pins, indexed for lookups by policy."""
 
     def __init__(self, effective: EffectiveState, guarded: Mapping[str, str]) -> None:

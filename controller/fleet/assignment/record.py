@@ -316,7 +316,7 @@ def serialize_outline(record: Assignment) -> bytes:
 
 @lru_cache(maxsize=OUTLINE_CACHE_SIZE)
 def needs_reassignment(serialized_statuses: bytes) -> bool:
-    """Returns whether the result of `AssignedNode.serialize_policy_statuses` shows a node that must be reassigned."""
+    """Returns whether the result of `serialize_policy_statuses` shows a node that must be reassigned."""
     return assignment_pb2.NodePolicyStatuses.FromString(serialized_statuses).needs_reassignment
 
 

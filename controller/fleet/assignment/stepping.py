@@ -18,9 +18,9 @@ from controller.fleet.assignment.record import (
     is_withdrawable,
     read_assignment,
 )
+from controller.fleet.assignment.rules import choose_rollback
 from controller.fleet.assignment.soaks import find_soaks, is_soaking, list_other_steps, may_interrupt
 from controller.fleet.assignment.states import AWAITING_RESULT, IN_PROGRESS, UNAVAILABLE
-from controller.fleet.gate.changes import is_rollback
 from controller.fleet.state_view import committed_state, set_time
 from federation.events.aspects import PLACEMENT
 from souverix.internal.v1.assignment_pb2 import STEP_STATE_SUCCEEDED, STEP_STATE_UPDATING, StepComponent
@@ -267,3 +267,13 @@ def _find_step_in_former_domain(node: AssignedNode, job: str) -> Step | None:
     if former_domain not in committed_state(node.state_view).authority.records:
         return None
     return find_step(read_assignment(node.state_view, former_domain, node.subject), job)
+
+
+def is_rollback(node: AssignedNode, policy: str, old_id: str, new_id: str, previous_id: str) -> bool:
+    """Returns whether moving from `old_id` to `new_id` rolls back an aborted revision. See `choose_rollback`."""
+    old_revision = node.assignments.revision(policy, old_id)
+    return (
+        old_revision is not None
+        and old_revision.is_aborted
+        and new_id == choose_rollback(node.assignments.histories[policy], old_revision, previous_id)
+    )

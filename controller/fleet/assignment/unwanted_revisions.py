@@ -12,8 +12,9 @@ and is being undone to 1.0:
 """
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
+from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.assignment.record import ON_TRACK, find_step
 from controller.fleet.assignment.rules import choose_first_revision, id_or_empty
 from controller.fleet.desired.effective import EffectiveState
@@ -21,9 +22,6 @@ from controller.fleet.documents import changed_paths, get_value
 from controller.fleet.revisions.revision import Revision
 from souverix.internal.v1.assignment_pb2 import StepComponent
 from souverix.v1.node_pb2 import ComponentSpec
-
-if TYPE_CHECKING:
-    from controller.fleet.assignment.assigned import AssignedNode
 
 
 class UnwantedRevision(NamedTuple):

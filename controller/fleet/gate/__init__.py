@@ -11,5 +11,7 @@ which is up to waves and slots.
 
 - `changes` describes what is about to happen to a node.
 - `case` reads the facts that several checks need, and `checks` has one function for each reason to wait.
+- `lagging_sites` keeps an outdated revision from a node that arrives with a newer one.
 - `rules` is the table of reasons, and has the `Gate` that applies it.
+- `pending_changes` lists a node's changes with their waits, and `drift_delays` relates them to its drift.
 """

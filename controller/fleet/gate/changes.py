@@ -9,8 +9,8 @@ from controller.fleet.assignment.differences import is_still_assigned
 from controller.fleet.assignment.evidence import has_started
 from controller.fleet.assignment.record import Step, find_step, get_replaced_revision, open_steps
 from controller.fleet.assignment.redundancy_groups import find_touched_components
-from controller.fleet.assignment.rules import choose_rollback
 from controller.fleet.assignment.states import AWAITING_RESULT, UNAVAILABLE, StepPhase
+from controller.fleet.assignment.stepping import is_rollback
 from controller.fleet.assignment.urgent_rollbacks import find_rollback_specs
 from controller.fleet.commands.messages import CommandForNodes
 from controller.fleet.rollouts.jobs import Job, read_job
@@ -160,13 +160,3 @@ def iter_spec_changes(node: AssignedNode, now_ms: int, also_names: Iterable[str]
             remaining_names -= excepted_names
             yield Change(ChangeKind.EDIT, tuple(sorted(excepted_names)))
     yield Change(ChangeKind.EDIT, tuple(sorted(remaining_names)))
-
-
-def is_rollback(node: AssignedNode, policy: str, old_id: str, new_id: str, previous_id: str) -> bool:
-    """Returns whether moving from `old_id` to `new_id` rolls back an aborted revision. See `choose_rollback`."""
-    old_revision = node.assignments.revision(policy, old_id)
-    return (
-        old_revision is not None
-        and old_revision.is_aborted
-        and new_id == choose_rollback(node.assignments.histories[policy], old_revision, previous_id)
-    )

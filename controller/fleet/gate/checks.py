@@ -10,7 +10,6 @@ from controller.fleet.assignment.attempts import find_attributed_policy
 from controller.fleet.assignment.backlog_holds import AWAITS_BACKLOG, holds_node, is_command_held, is_node_held
 from controller.fleet.assignment.differences import comparable_specs, find_differing_components, find_failed_components
 from controller.fleet.assignment.evidence import is_applying, is_down
-from controller.fleet.assignment.lagging_sites import iter_outdated_specs
 from controller.fleet.assignment.record import Step, find_step_in_progress
 from controller.fleet.assignment.redundancy_groups import REACHABLE_MODES, GroupWait, Touched, find_group, read_permit
 from controller.fleet.assignment.rules import id_or_empty
@@ -35,6 +34,7 @@ from controller.fleet.desired.change_rules import (
 )
 from controller.fleet.gate.case import Case, Wait
 from controller.fleet.gate.changes import ROLLBACKS, ChangeKind, Stage
+from controller.fleet.gate.lagging_sites import iter_outdated_specs
 from controller.fleet.lifecycle.stages import ISOLATED, MAINTENANCE, LifecycleStage
 from controller.fleet.revisions.decisions import DecisionLog
 from controller.fleet.revisions.holds import is_manual
@@ -346,7 +346,7 @@ def check_guard(case: Case) -> Iterator[Wait]:
 
 
 def check_site_lag(case: Case) -> Iterator[Wait]:
-    """See `controller/fleet/assignment/lagging_sites.py`."""
+    """See `controller/fleet/gate/lagging_sites.py`."""
     node, change = case.node, case.change
     state = node.effective_with(change.source, change.revision) if case.is_next_step else node.effective
     for name, message in iter_outdated_specs(node, state, change.components or (), case.now_ms):

@@ -2,7 +2,7 @@
 
 Drift is computed on demand and never stored. During a rollout, a node's assigned spec lags behind its desired state.
 The resulting differences are *unassigned*. They make the node out of date rather than drifting, and do not affect the
-score or severity, so waiting for a rollout never raises an alert or quarantines a node. `drift_delays.py` explains why
+score or severity, so waiting for a rollout never raises an alert or quarantines a node. The gate explains why
 a difference is unassigned.
 
 An edit without a rollout is unassigned in the same way, until the node receives it, if the node's changes can be

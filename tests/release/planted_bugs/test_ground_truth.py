@@ -30,7 +30,7 @@ from tests.fleet.runtime import simulated_hosts
 SEEDS_PER_BUG = 30
 
 AUTHENTICATOR = "controller.auth.client_identity.CertificateAuthenticator"
-DELIVERER = "controller.fleet.commands.deliverer"
+DELIVERER = "controller.fleet.dispatch.deliverer"
 REJECTIONS = "controller.fleet.commands.rejections"
 RECORDER = "controller.nodelink.connectivity.ConnectivityRecorder"
 

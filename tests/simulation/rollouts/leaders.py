@@ -11,10 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from controller.features.rollouts.engine import Engine, RolloutDecision, affects_assignments
 from controller.fleet.assignment.assigned import Assignments
-from controller.fleet.assignment.desired_state import DesiredStates, MaintainedState
 from controller.fleet.assignment.membership import repeat_lost_arrival
-from controller.fleet.assignment.permits import Changes as GroupChanges
-from controller.fleet.assignment.permits import PermitDrafter, find_recheck_ms, is_permit_outdated
 from controller.fleet.assignment.record import open_steps, read_assignment, write_assignment
 from controller.fleet.assignment.redundancy_groups import read_permit
 from controller.fleet.assignment.restore_holds import read_restore_hold
@@ -23,9 +20,12 @@ from controller.fleet.assignment.restore_review import (
     release_explained_components,
     review_report,
 )
-from controller.fleet.assignment.tracking import StepProgress, advance_steps
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import get_delivery_key
+from controller.fleet.dispatch.desired_state import DesiredStates, MaintainedState
+from controller.fleet.dispatch.permits import Changes as GroupChanges
+from controller.fleet.dispatch.permits import PermitDrafter, find_recheck_ms, is_permit_outdated
+from controller.fleet.dispatch.tracking import StepProgress, advance_steps
 from controller.fleet.gate.rules import Gate
 from controller.fleet.revisions.merges import is_merge_due, write_merge
 from controller.fleet.rollouts.domain_rollouts import DomainRollout

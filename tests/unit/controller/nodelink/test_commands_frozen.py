@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from controller.fleet.commands import deliverer
 from controller.fleet.commands.decommission_steps import build_step_command
+from controller.fleet.dispatch import deliverer
 from controller.fleet.state_view import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import COMMAND, DELIVERY, DOMAIN_SPEC

@@ -10,9 +10,9 @@ from itertools import islice
 from unittest import mock
 
 from controller import app
-from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.record import find_step_in_progress, read_assignment
 from controller.fleet.configuration_drift import compute_configuration_hash
+from controller.fleet.dispatch.desired_state import DesiredStates
 from controller.fleet.gate.rules import Gate
 from controller.main import main
 from controller.nodelink.reports import COMMIT_INTERVAL_S, REPORTS_PER_COMMIT

@@ -10,7 +10,7 @@ from controller.config.moves import apply_moves, read_moves
 from controller.features.moves import switch
 from controller.features.moves.progress import build_move_message
 from controller.features.moves.switch import complete_switch
-from controller.fleet.assignment.desired_state import DesiredStates
+from controller.fleet.dispatch.desired_state import DesiredStates
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.state_view import exists, find_node_placement
 from controller.fleet.supply.release_index import ReleaseIndex

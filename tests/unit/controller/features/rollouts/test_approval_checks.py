@@ -7,8 +7,8 @@ from typing import Any
 import grpc
 import pytest
 
-from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.desired.effective import effective_state
+from controller.fleet.dispatch.desired_state import DesiredStates
 from federation.errors import WrongState
 from federation.events.aspects import DESIRED_STATE, DOMAIN_SPEC
 from federation.events.identifiers import Key

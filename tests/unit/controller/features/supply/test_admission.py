@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from securesystemslib.signer._crypto_signer import CryptoSigner
 
-from controller.fleet.assignment.desired_state import DesiredStates
+from controller.fleet.dispatch.desired_state import DesiredStates
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from federation.events.aspects import ACTUAL_STATE, ARTIFACT, ARTIFACT_VERDICT, EXISTENCE, INVENTORY, SUPPLY_POLICY
 from federation.events.identifiers import Aspect

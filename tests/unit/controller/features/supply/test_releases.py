@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from controller.app import FEATURES
-from controller.fleet.assignment.desired_state import DesiredStates
+from controller.fleet.dispatch.desired_state import DesiredStates
 from controller.fleet.supply.platforms import build_platform_list
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.supply.releases import MAX_SIGNATURES_BYTES, find_release_by_digest

@@ -7,14 +7,15 @@ from google.protobuf.json_format import MessageToDict
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.membership import move_assigned_node
+from controller.fleet.assignment.policy_statuses import serialize_policy_statuses
 from controller.fleet.assignment.record import find_step, write_assignment
 from controller.fleet.assignment.report import compute_spec_digest
 from controller.fleet.assignment.restore_review import review_report
 from controller.fleet.assignment.rules import choose_revision, id_or_empty
 from controller.fleet.assignment.states import StepPhase
 from controller.fleet.assignment.stepping import StartResult, start_step
-from controller.fleet.assignment.tracking import StepProgress, advance_steps
 from controller.fleet.configuration_drift import compute_configuration_hash
+from controller.fleet.dispatch.tracking import StepProgress, advance_steps
 from controller.fleet.gate.changes import propose_step
 from controller.fleet.revisions import decisions
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
@@ -223,7 +224,7 @@ class AssignmentHarness:
         return StepPhase(step.state) if step else None
 
     def policy_status(self, policy: str = "base") -> NodePolicyStatus:
-        return NodePolicyStatuses.FromString(self.node.serialize_policy_statuses()).policies[name_of(policy)]
+        return NodePolicyStatuses.FromString(serialize_policy_statuses(self.node)).policies[name_of(policy)]
 
 
 V1, V2, V3 = ({"sip": component_spec(version)} for version in ("1.0", "2.0", "3.0"))

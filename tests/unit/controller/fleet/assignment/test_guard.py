@@ -3,9 +3,9 @@
 import pytest
 
 from controller.features.policies.risks import NodeUpdate
-from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.states import StepPhase
 from controller.fleet.assignment.stepping import StartResult
+from controller.fleet.dispatch.desired_state import DesiredStates
 from controller.fleet.rollouts.preconditions import describe_changed_release
 from federation.events.aspects import ARTIFACT, EXISTENCE
 from souverix.internal.v1 import records_pb2

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from controller.fleet.assignment.membership import get_assignment_after_reparenting
+from controller.fleet.assignment.policy_statuses import serialize_policy_statuses
 from controller.fleet.assignment.record import needs_reassignment, read_assignment, read_recorded_tags
 from controller.fleet.assignment.states import StepPhase
 from controller.fleet.assignment.stepping import StartResult
@@ -49,7 +50,7 @@ def test_unstaged_and_unrelated_policies_need_no_write() -> None:
     site.join()
     assert not site.node.record.generation
     site.report(V1)
-    assert not site.node.serialize_policy_statuses()
+    assert not serialize_policy_statuses(site.node)
 
 
 @pytest.mark.parametrize("has_baseline", [False, True])
@@ -140,11 +141,11 @@ def test_a_retagged_node_keeps_its_assigned_spec_until_it_is_reassigned() -> Non
 def test_a_rollout_waits_for_a_node_that_is_about_to_join_it() -> None:
     site = site_on_silver()
     set_tags(site, "gold")
-    assert needs_reassignment(site.node.serialize_policy_statuses())
+    assert needs_reassignment(serialize_policy_statuses(site.node))
     status = site.policy_status("gold")
     assert (status.holds_target, status.changes, status.blocker) == (False, True, site.node.blocker)
     site.follow()
-    assert not needs_reassignment(site.node.serialize_policy_statuses())
+    assert not needs_reassignment(serialize_policy_statuses(site.node))
     assert site.policy_status("gold").holds_target
 
 

@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from controller.fleet.assignment.desired_state import DesiredStates
+from controller.fleet.assignment.policy_statuses import serialize_policy_statuses
 from controller.fleet.assignment.record import needs_reassignment
 from controller.fleet.assignment.restore_holds import read_restore_hold
 from controller.fleet.assignment.restore_review import (
@@ -14,6 +14,7 @@ from controller.fleet.assignment.restore_review import (
     release_explained_components,
 )
 from controller.fleet.assignment.stepping import StartResult
+from controller.fleet.dispatch.desired_state import DesiredStates
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
 from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
@@ -90,14 +91,14 @@ def test_a_held_node_gets_the_superseded_revision_that_it_runs_and_then_a_step()
     running_revision = site.edit(V2)
     site.edit(V3)
     assert site.step() is StartResult.NOTHING
-    assert needs_reassignment(site.node.serialize_policy_statuses())
+    assert needs_reassignment(serialize_policy_statuses(site.node))
 
     site.follow()
     release(site)
 
     assert (site.node.pinned_revision(name_of("base")), site.state()) == (running_revision, None)
     assert not site.node.describe_held_changes()
-    assert not needs_reassignment(site.node.serialize_policy_statuses())
+    assert not needs_reassignment(serialize_policy_statuses(site.node))
     assert site.step() is StartResult.TOOK_SLOT
 
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from controller.fleet.assignment.policy_statuses import serialize_policy_statuses
 from controller.fleet.assignment.record import needs_reassignment
 from controller.fleet.assignment.stepping import StartResult
 from controller.fleet.configuration_drift import compute_configuration_hash
@@ -66,7 +67,7 @@ def test_a_new_node_gets_nothing_until_the_undo_is_approved() -> None:
     assert [wait.remedy for wait in state.waits] == ["souverixctl rollout approve global/base"]
 
     site.control("APPROVE")
-    assert needs_reassignment(site.node.serialize_policy_statuses())
+    assert needs_reassignment(serialize_policy_statuses(site.node))
     site.follow()
     assert (site.delivered(), site.state()) == (V1, None)
 
@@ -134,7 +135,7 @@ def test_drift_correction_does_not_reinstall_an_undone_revision() -> None:
     site.control("UNDO")
     site.report(V1)
     assert not site.delivered()
-    assert not needs_reassignment(site.node.serialize_policy_statuses())
+    assert not needs_reassignment(serialize_policy_statuses(site.node))
 
 
 def test_an_aborted_pin_is_not_delivered() -> None:

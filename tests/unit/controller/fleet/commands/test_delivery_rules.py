@@ -6,7 +6,16 @@ from dataclasses import dataclass, field
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.fleet.commands.deliverer import (
+from controller.fleet.commands.delivery import (
+    OUTCOMES,
+    CommandAnswer,
+    Delivery,
+    DeliveryState,
+    DeliveryTarget,
+    Semantics,
+)
+from controller.fleet.commands.messages import CommandForNodes
+from controller.fleet.dispatch.deliverer import (
     Answered,
     CancelCause,
     CancelSeen,
@@ -22,15 +31,6 @@ from controller.fleet.commands.deliverer import (
     SendCancel,
     SendCommand,
 )
-from controller.fleet.commands.delivery import (
-    OUTCOMES,
-    CommandAnswer,
-    Delivery,
-    DeliveryState,
-    DeliveryTarget,
-    Semantics,
-)
-from controller.fleet.commands.messages import CommandForNodes
 from federation.events.clock import ms_to_hlc
 from souverix.v1 import command_pb2
 from tests.support.examples import examples

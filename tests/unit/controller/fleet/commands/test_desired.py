@@ -2,9 +2,9 @@
 
 from typing import Any
 
-from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.report import compute_spec_digest
 from controller.fleet.desired.change_rules import DEFAULT_UPDATE_S
+from controller.fleet.dispatch.desired_state import DesiredStates
 from controller.fleet.supply.policy_evaluator import spec_digest
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from federation.events.codec import ASPECTS

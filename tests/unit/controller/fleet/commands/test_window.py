@@ -6,8 +6,12 @@ from unittest.mock import patch
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from controller.fleet.commands import deliverer, window
-from controller.fleet.commands.deliverer import (
+from controller.fleet.commands import window
+from controller.fleet.commands.delivery import CommandAnswer, Delivery, DeliveryState, DeliveryTarget, Semantics
+from controller.fleet.commands.messages import CommandForNodes
+from controller.fleet.commands.window import MAX_HOLD_MS, MAX_SLOTS
+from controller.fleet.dispatch import deliverer
+from controller.fleet.dispatch.deliverer import (
     Answered,
     CancelSeen,
     CommandSeen,
@@ -19,9 +23,6 @@ from controller.fleet.commands.deliverer import (
     RecordedDelivery,
     SendCommand,
 )
-from controller.fleet.commands.delivery import CommandAnswer, Delivery, DeliveryState, DeliveryTarget, Semantics
-from controller.fleet.commands.messages import CommandForNodes
-from controller.fleet.commands.window import MAX_HOLD_MS, MAX_SLOTS
 from souverix.v1 import command_pb2
 from tests.support.examples import examples
 

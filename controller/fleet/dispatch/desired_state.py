@@ -12,17 +12,17 @@ from typing import NamedTuple
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.evidence import is_changing
-from controller.fleet.assignment.permits import Changes, restrict_to_permit
 from controller.fleet.assignment.record import Step, is_withdrawable
 from controller.fleet.assignment.redundancy_groups import find_group
 from controller.fleet.assignment.report import compute_spec_digest
 from controller.fleet.assignment.resolution import resolve_approved_release
 from controller.fleet.assignment.soaks import check_soaks, is_taken_over
 from controller.fleet.assignment.states import StepPhase
-from controller.fleet.assignment.tracking import get_limits
 from controller.fleet.commands.unfinished import find_postponed_command
 from controller.fleet.configuration_drift import compute_configuration_hash
 from controller.fleet.desired.effective import EffectiveState, get_policy_to_follow
+from controller.fleet.dispatch.permits import Changes, restrict_to_permit
+from controller.fleet.dispatch.tracking import get_limits
 from controller.fleet.gate.case import Wait
 from controller.fleet.gate.changes import Change, Stage, describe_command, iter_spec_changes
 from controller.fleet.gate.rules import RULES, Gate

@@ -7,7 +7,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from controller.fleet.commands.deliverer import (
+from controller.fleet.commands.delivery import CommandAnswer, Delivery, DeliveryState, DeliveryTarget, Semantics
+from controller.fleet.commands.messages import CommandForNodes
+from controller.fleet.dispatch.deliverer import (
     DISCONNECTED_TIMEOUT_MS,
     MAX_SCRIPT_TIMEOUT_MS,
     PERMISSION_RECHECK_MS,
@@ -33,8 +35,6 @@ from controller.fleet.commands.deliverer import (
     SendCancel,
     SendCommand,
 )
-from controller.fleet.commands.delivery import CommandAnswer, Delivery, DeliveryState, DeliveryTarget, Semantics
-from controller.fleet.commands.messages import CommandForNodes
 from controller.fleet.gate.case import Wait
 from federation.events.clock import ms_to_hlc
 from souverix.command_lanes import LANE_LIMITS, Lane
@@ -570,7 +570,7 @@ def test_cancel_racing_with_the_result_does_not_reopen_the_delivery() -> None:
 
 
 def test_timers_of_finished_deliveries_do_not_pile_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("controller.fleet.commands.deliverer.MAX_TIMERS_IDLE", 1_000)
+    monkeypatch.setattr("controller.fleet.dispatch.deliverer.MAX_TIMERS_IDLE", 1_000)
     core = deliverer()
     core.step(link_opened("n1", "zone"), NOW_MS)
     for i in range(2_500):

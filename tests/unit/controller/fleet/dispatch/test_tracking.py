@@ -5,8 +5,8 @@ import pytest
 from controller.fleet.assignment.record import serialize_outline
 from controller.fleet.assignment.states import StepPhase
 from controller.fleet.assignment.stepping import StartResult, start_job_step
-from controller.fleet.assignment.tracking import HEARTBEAT_RECHECK_MS, needs_tracking
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE
+from controller.fleet.dispatch.tracking import HEARTBEAT_RECHECK_MS, needs_tracking
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.state_view import timestamp
 from federation.events.aspects import ACTUAL_STATE, DELIVERY, LINK_STATE, NODE_ASSIGNMENT

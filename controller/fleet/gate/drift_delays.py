@@ -7,11 +7,11 @@ from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.configuration_drift import FieldDifference
 from controller.fleet.gate.case import Wait
 from controller.fleet.gate.changes import Stage
+from controller.fleet.gate.pending_changes import PendingChange
 from controller.fleet.state_view import summarize_names
 from controller.fleet.twin.compliance import find_drift_sources
 from controller.fleet.twin.component_drift import DriftObject
 from controller.fleet.twin.drift import MAX_DETAILS, NodeDrift
-from controller.fleet.twin.waits import PendingChange
 from souverix.v1 import drift_pb2
 from souverix.v1.drift_pb2 import DriftDelay
 
