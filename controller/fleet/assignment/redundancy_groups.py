@@ -7,10 +7,10 @@ example, the exporters of both members of a pair have failed. An update of `sip`
 waits if the partner is offline or its `sip` has failed. An update of the exporter touches nothing that works, so it is
 a *repair*, which waits only for the repair of a partner.
 
-Every change needs a permit (`dispatch/permits.py`), which makes the member unavailable. The check reads the commit that grants
-the permit, so two changes cannot both take the last free place, and a new leader knows about every change that its
-predecessor allowed. A step without a permit is only a *proposal* of the master-of-record. It keeps further changes from
-being proposed, but stops none that is already recorded.
+Every change needs a permit (`dispatch/permits.py`), which makes the member unavailable. The check reads the commit that
+grants the permit, so two changes cannot both take the last free place, and a new leader knows about every change that
+its predecessor allowed. A step without a permit is only a *proposal* of the master-of-record. It keeps further changes
+from being proposed, but stops none that is already recorded.
 
 A group consists of the nodes that one controller serves, so the check needs no other controller.
 """
