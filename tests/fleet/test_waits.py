@@ -17,6 +17,10 @@ def add_pair(sites: Sites) -> None:
     sites.add_node("n2", pair="oslo")
 
 
+def list_remedies(summary: str) -> list[str]:
+    return re.findall(r"to proceed: +souverixctl ([^#\n]*)", summary)
+
+
 def take_partner_out_of_service(sites: Sites) -> None:
     sites.ctl("set lifecycle n2 enter-maintenance --duration 4h --reason 'replace fan'")
 
@@ -124,7 +128,8 @@ def test_one_command_says_why_a_node_waits_and_its_remedy_works(
     assert re.findall(r"^waiting: +(\w+)", summary, re.MULTILINE) == [reason]
     assert ("set by user:" in summary) == (reason != "GROUP")
     assert node.version == "1.0"
-    (remedy,) = re.findall(r"to proceed: +souverixctl (.*)", summary)
+    assert ("can cause an outage" in summary) == (reason == "GROUP")
+    (remedy,) = list_remedies(summary)
     sites.ctl(remedy)
     sites.wait_until(lambda: node.version == "2.0", timeout_s=120)
 
@@ -143,3 +148,30 @@ def test_a_wait_names_its_author_only_to_the_viewers_of_the_authors_domain(sites
     assert "set by user:" in describe(sites.fleet.root.admin)
     assert "FREEZE" in describe(viewer)
     assert "set by user:" not in describe(viewer)
+
+
+def test_the_remedy_for_a_group_keeps_the_exception_from_a_freeze(sites: Sites) -> None:
+    sites.ctl("set domain global --redundancy-label pair --yes")
+    node, _ = sites.add_node("n1", pair="oslo"), sites.add_node("n2", pair="oslo")
+    sites.ctl("set domain global --freeze '2020-01-01/2099-01-01 audit' --yes")
+    take_partner_out_of_service(sites)
+    sites.push("2.0", STRATEGY)
+
+    for _ in ("FREEZE", "GROUP"):
+        sites.wait(10)
+        sites.ctl(list_remedies(sites.ctl("describe node n1 --summary").out)[0])
+
+    sites.wait_until(lambda: node.version == "2.0", timeout_s=120)
+
+
+def test_the_remedy_for_a_freeze_lifts_it_only_in_the_nodes_domain(sites: Sites) -> None:
+    zone = sites.fleet.add_controller("zone")
+    node, bystander = sites.add_node("n1", zone), sites.add_node("n2")
+    sites.ctl("set domain global --freeze '2020-01-01/2099-01-01 audit' --yes")
+    sites.push("2.0", None)
+    sites.wait(10)
+
+    sites.ctl(*list_remedies(sites.ctl("describe node n1 --summary").out))
+
+    sites.wait_until(lambda: node.version == "2.0", timeout_s=120)
+    assert not bystander.versions

@@ -12,6 +12,7 @@ HEAD = """\
 A change that has not started on a node is offered to it exactly while none of these reasons applies.
 `souverixctl describe node` lists the reasons that do. A rollout's step also waits for its turn, which shows as `WAVE`,
 `SLOT` or `CONDITION`. `HOOK` means that the node has the change, and [postpones it](rollouts.md#draining).
+A restart of a quarantined node is rejected instead of waiting.
 
 ## Kinds of change
 """

@@ -17,7 +17,7 @@ from controller.fleet.desired.change_rules import (
 from controller.fleet.gate.changes import PINS, Change, ChangeKind, Stage
 from controller.fleet.lifecycle.stages import LifecycleStage, get_lifecycle_stage
 from controller.fleet.revisions.revision import Revision
-from controller.fleet.rollouts.exceptions import Restrictions, get_restrictions
+from controller.fleet.rollouts.exceptions import Restrictions, get_excepted_groups, get_restrictions
 from federation.events.aspects import LIFECYCLE, LINK_STATE
 from souverix.v1 import connectivity_pb2, drift_pb2, lifecycle_pb2
 
@@ -125,6 +125,22 @@ class Case:
         _, owner, collection, name = source.split("/", 3)
         job_option = ["--job"] if collection == "jobs" else []
         return shlex.join(["souverixctl", "rollout", verb, f"{owner}/{name}", *job_option, *options])
+
+    def format_override_command(self, group: str = "") -> str:
+        """Returns the command that lifts the limit of `group`, or else the freezes and constraints.
+
+        An exception replaces the domain's earlier one, so the command repeats what is already lifted.
+        """
+        node = self.node
+        if not (source := self.change.source or self._find_edited_policy()):
+            return ""
+        groups = {*get_excepted_groups(node.state_view, node.domain, source, self.now_ms), group} - {""}
+        options = [] if node.domain == source.split("/")[1] else ["--in", node.domain]
+        for name in sorted(groups):
+            options += ["--group", name]
+        if groups and (not group or self.restrictions.has_exception):
+            options.append("--lift-freezes")
+        return self.format_rollout_command("override", *options, "--reason", "REASON", source=source)
 
     def _find_edited_policy(self) -> str:
         """Returns the unstaged policy that declares an edit's components, if only one does."""

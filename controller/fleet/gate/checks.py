@@ -4,7 +4,6 @@ A message never quotes the reason of a stop in another domain, which can mention
 """
 
 from collections.abc import Collection, Iterator
-from typing import Final
 
 from controller.fleet.assignment.attempts import find_attributed_policy
 from controller.fleet.assignment.backlog_holds import AWAITS_BACKLOG, holds_node, is_command_held, is_node_held
@@ -47,8 +46,6 @@ from federation.events.identifiers import Key
 from federation.fields.stamps import find_author
 from souverix.v1 import drift_pb2
 from souverix.v1.domain_pb2 import DomainSpec
-
-_REASON_OPTION: Final = ("--reason", "REASON")
 
 # The node.
 
@@ -136,7 +133,7 @@ def check_conditions(case: Case) -> Iterator[Wait]:
     """Checks the battery charge and the connectivity that constraints require."""
     if levels := case.restrictions.levels:
         for message in iter_unmet_conditions(levels, case.node.report.actual.runtime, case.connectivity_mode):
-            remedy = case.format_rollout_command("override", *_REASON_OPTION)
+            remedy = case.format_override_command()
             yield Wait(drift_pb2.WAIT_REASON_CONSTRAINT, message, remedy=remedy)
 
 
@@ -155,7 +152,7 @@ def check_version_skew(case: Case) -> Iterator[Wait]:
 
 def _build_timed_wait(case: Case, reason: drift_pb2.WaitReason, message: str) -> Wait:
     end_ms = case.next_period.start_ms if case.next_period else None
-    return Wait(reason, message, end_ms=end_ms, remedy=case.format_rollout_command("override", *_REASON_OPTION))
+    return Wait(reason, message, end_ms=end_ms, remedy=case.format_override_command())
 
 
 def _add_author(case: Case, wait: Wait, level: ConstraintLevel, setting: DomainSpec) -> Wait:
@@ -174,7 +171,8 @@ def check_approval(case: Case) -> Iterator[Wait]:
         yield Wait(drift_pb2.WAIT_REASON_APPROVAL, message)
     elif (job and why_unapproved(job)) or (revision and not revision.is_approved):
         message = why_unapproved(job) if job else "a user other than the author must approve the revision"
-        yield Wait(drift_pb2.WAIT_REASON_APPROVAL, message, remedy=case.format_rollout_command("approve"))
+        options = () if job else ("--revision", case.change.revision)
+        yield Wait(drift_pb2.WAIT_REASON_APPROVAL, message, remedy=case.format_rollout_command("approve", *options))
 
 
 def check_abort(case: Case) -> Iterator[Wait]:
@@ -261,7 +259,8 @@ def _check_unwanted_revisions(case: Case) -> Iterator[Wait]:
             continue  # `check_abort` reports this.
         wait = Wait(drift_pb2.WAIT_REASON_REPLACEMENT, unwanted.describe())
         if undo := unwanted.undo:
-            remedy = "" if undo.is_approved else case.format_rollout_command("approve", source=unwanted.policy)
+            approval = case.format_rollout_command("approve", "--revision", undo.id, source=unwanted.policy)
+            remedy = "" if undo.is_approved else approval
             wait = wait._replace(author=undo.record.author, author_domain=undo.rollout.owner, remedy=remedy)
         yield from _limit_to(case, wait, unwanted.components)
 
@@ -434,7 +433,7 @@ def check_group(case: Case) -> Iterator[Wait]:
     if group_wait is not None:
         wait = Wait(drift_pb2.WAIT_REASON_GROUP, group_wait.describe(node.state_view, node.domain), group=group_wait)
         if not any(why.is_change for why in group_wait.blockers.values()):
-            wait = wait._replace(remedy=case.format_rollout_command("override", "--group", group.name, *_REASON_OPTION))
+            wait = wait._replace(remedy=case.format_override_command(group.name))
         yield from _limit_to(case, wait, names) if change.kind is ChangeKind.EDIT else [wait]
 
 

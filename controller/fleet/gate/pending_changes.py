@@ -123,8 +123,7 @@ def _iter_local_waits(node: AssignedNode, change: Change) -> Iterator[Wait]:
     for name in change.components or ():
         drain = report.get_component_state(name).drain
         if drain.reason and not drain.is_ending and drain.is_for_command == (change.command is not None):
-            message = f"the hook of {name} is postponing the change: {drain.reason}"
-            yield Wait(drift_pb2.WAIT_REASON_HOOK, message, frozenset({name}))
+            yield Wait(drift_pb2.WAIT_REASON_HOOK, drain.reason, frozenset({name}))
     if change.kind is ChangeKind.EDIT:
         remedy = f"souverixctl command apply-desired {node.subject.partition('/')[2]}"
         for expected in filter(

@@ -282,7 +282,8 @@ def _show_summary(session: Session, node: node_pb2.Node) -> None:
     for wait in node.waits:
         session.output.line("waiting:".ljust(width), enum_cell(wait, "reason"), _describe_wait(wait))
         if wait.remedy:
-            session.output.line("  to proceed:".ljust(width), wait.remedy)
+            warning = ["# can cause an outage"] if wait.reason == drift_pb2.WAIT_REASON_GROUP else []
+            session.output.line("  to proceed:".ljust(width), wait.remedy, *warning)
 
 
 def _describe_wait(wait: drift_pb2.NodeWait) -> str:

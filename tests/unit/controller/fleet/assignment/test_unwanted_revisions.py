@@ -64,7 +64,9 @@ def test_a_new_node_gets_nothing_until_the_undo_is_approved() -> None:
     site.follow()
     state = read_maintained_state(site.root.state, site.domain, "n1", site.root.now_ms)
     assert not state.apply.components
-    assert [wait.remedy for wait in state.waits] == ["souverixctl rollout approve global/base"]
+    assert [wait.remedy for wait in state.waits] == [
+        f"souverixctl rollout approve global/base --revision {site.history().latest.id}"
+    ]
 
     site.control("APPROVE")
     assert needs_reassignment(serialize_policy_statuses(site.node))
