@@ -184,3 +184,19 @@ def test_an_agent_without_support_gets_no_deadline(
     sites.wait_until(lambda: node.versions, timeout_s=30)
 
     assert not any(frame.desired_state.start_deadlines for frame in specs)
+
+
+def test_a_postponed_restart_runs_if_its_freeze_was_removed(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("controller.fleet.desired.change_rules.DEFAULT_UPDATE_S", 10)
+    node = sites.add_node("n1")
+    node.has_calls = True
+    freeze_soon(sites)
+    sites.ctl("command restart n1 --component sip --yes")
+    sites.wait_until(lambda: node.hook_calls, timeout_s=30)
+    sites.wait(5)
+
+    sites.ctl("set domain global --yes --freeze none")
+    sites.wait(130)
+    node.has_calls = False
+
+    sites.wait_until(lambda: node.restarts, timeout_s=60)

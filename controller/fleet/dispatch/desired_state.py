@@ -41,6 +41,9 @@ from souverix.v1.node_pb2 import ComponentSpec
 #: The waits during which a node downloads the releases of a change, if it waits for its maintenance window.
 _PREFETCH_REASONS = (drift_pb2.WAIT_REASON_WINDOW, drift_pb2.WAIT_REASON_GROUP)
 
+#: The year 9000. It replaces the deadline of a postponed command whose freeze or window was removed.
+_NO_DEADLINE_MS = 221_845_392_000_000
+
 _EMPTY_CONFIG = action_pb2.ResolvedConfig()
 
 _APPLYING_PHASES = frozenset[int]({StepPhase.DRAINING, StepPhase.UPDATING})
@@ -138,8 +141,9 @@ class DesiredStates:
             times_ms.append(verdict.recheck_ms)
             if verdict.waits:
                 state = _with_postponed_command(state, command.command_id, is_withdrawn=True)
-            elif deadline_ms := gate.find_deadline_ms(assigned_node, change):
-                state = state._replace(command_deadlines_ms={command.command_id: deadline_ms})
+            else:
+                latest_start_ms = gate.find_deadline_ms(assigned_node, change) or _NO_DEADLINE_MS
+                state = state._replace(command_deadlines_ms={command.command_id: latest_start_ms})
         for offer in offers:
             names = state.apply.components.keys() & set(offer.components or ())
             if names and (deadline_ms := gate.find_deadline_ms(assigned_node, offer)):
