@@ -196,6 +196,7 @@ def test_apply_desired_leaves_a_failed_rollout_to_retry(sites: Sites) -> None:
     sites.wait_until(lambda: sites.get_state() == "PAUSED", step_s=10)
     assert "retry the rollout" in sites.ctl("command apply-desired a --wait", code=1).out
     assert daemon.versions == ["2.0-bad", "1.0"]
+    assert [wait.remedy for wait in sites.fleet.root.node("a").waits] == ["souverixctl rollout retry global/sip"]
 
 
 def test_a_blocked_version_does_not_expose_another_policys_version(sites: Sites) -> None:

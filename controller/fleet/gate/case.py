@@ -42,6 +42,13 @@ class Wait(NamedTuple):
     group: GroupWait | None = None
 
 
+def format_rollout_command(source: str, verb: str, *options: str) -> str:
+    """Returns a `rollout` command for the policy or job `source`."""
+    _, owner, collection, name = source.split("/", 3)
+    job_option = ["--job"] if collection == "jobs" else []
+    return shlex.join(["souverixctl", "rollout", verb, f"{owner}/{name}", *job_option, *options])
+
+
 class Case:
     """One change of one node at one time. `has_link` is whether the caller is connected to the node."""
 
@@ -120,11 +127,8 @@ class Case:
 
     def format_rollout_command(self, verb: str, *options: str, source: str = "") -> str:
         """Returns a `rollout` command for `source`, or for the change's policy or job. Empty if there is none."""
-        if not (source := source or self.change.source or self._find_edited_policy()):
-            return ""
-        _, owner, collection, name = source.split("/", 3)
-        job_option = ["--job"] if collection == "jobs" else []
-        return shlex.join(["souverixctl", "rollout", verb, f"{owner}/{name}", *job_option, *options])
+        source = source or self.change.source or self._find_edited_policy()
+        return source and format_rollout_command(source, verb, *options)
 
     def format_override_command(self, group: str = "") -> str:
         """Returns the command that lifts the limit of `group`, or else the freezes and constraints.

@@ -322,9 +322,14 @@ def check_soak(case: Case) -> Iterator[Wait]:
 
 
 def check_failure(case: Case) -> Iterator[Wait]:
-    """Only a new step repeats a failed one, so that the attempt takes a slot and obeys pauses."""
-    failures = find_failed_components(case.node) | find_withheld_edits(case.node)
-    for name, policy in sorted(failures.items()):
+    """Only a new step repeats a failed one, so that the attempt takes a slot and obeys pauses.
+
+    A node that remembers its failure does not repeat it. It keeps its spec, so that `apply-desired` can report why.
+    """
+    node, failures = case.node, find_failed_components(case.node)
+    for expected in filter(node.report.has_failed_to_reach, node.expected_components(node.rendered, list(failures))):
+        del failures[expected.name]
+    for name, policy in sorted((failures | find_withheld_edits(node)).items()):
         message = f"the change would repeat the failed update of {name}; retry or abort {policy}"
         remedy = case.format_rollout_command("retry", source=policy)
         yield from _limit_to(case, Wait(drift_pb2.WAIT_REASON_FAILURE, message, remedy=remedy), [name])

@@ -4,12 +4,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from controller.fleet.assignment.assigned import AssignedNode
-from controller.fleet.assignment.differences import find_differing_components
+from controller.fleet.assignment.differences import find_differing_components, find_failed_components
 from controller.fleet.assignment.record import Step, find_step
 from controller.fleet.assignment.rules import choose_rollback, id_or_empty
 from controller.fleet.commands.messages import get_command_subject
 from controller.fleet.commands.unfinished import find_postponed_command, iter_unfinished_commands
-from controller.fleet.gate.case import Wait
+from controller.fleet.gate.case import Wait, format_rollout_command
 from controller.fleet.gate.changes import (
     Change,
     ChangeKind,
@@ -125,9 +125,13 @@ def _iter_local_waits(node: AssignedNode, change: Change) -> Iterator[Wait]:
         if drain.reason and not drain.is_ending and drain.is_for_command == (change.command is not None):
             yield Wait(drift_pb2.WAIT_REASON_HOOK, drain.reason, frozenset({name}))
     if change.kind is ChangeKind.EDIT:
-        remedy = f"souverixctl command apply-desired {node.subject.partition('/')[2]}"
+        repair = f"souverixctl command apply-desired {node.subject.partition('/')[2]}"
+        retries = {
+            name: format_rollout_command(source, "retry") for name, source in find_failed_components(node).items()
+        }
         for expected in filter(
             report.has_failed_to_reach, node.expected_components(node.rendered, change.components or ())
         ):
             message = f"the update of {expected.name} has failed, and the node does not repeat it"
+            remedy = retries.get(expected.name, repair)
             yield Wait(drift_pb2.WAIT_REASON_FAILURE, message, frozenset({expected.name}), remedy=remedy)

@@ -171,8 +171,10 @@ class Situation:
         self.site.override(sip=component_spec(port=1))
 
     def failure(self) -> None:
+        """The node has lost its record of the failure."""
         self.site.step()
         self.site.report(V1, fell_back=True)
+        self.site.report(V1)
 
     def group(self) -> None:
         self.site.configure(redundancy_groups={"label": "pair"})
