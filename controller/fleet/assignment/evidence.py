@@ -204,9 +204,11 @@ def list_attempt_states(step: Step, report: LatestReport) -> list[node_pb2.Updat
 
 
 def has_started(step: Step, report: LatestReport) -> bool:
-    """Returns whether a report shows that a policy step is past the point where it can be withdrawn."""
+    """Returns whether a policy step is past the point where it can be withdrawn."""
     if step.command_id:
         return False  # Only the command's result tells.
+    if step.was_soaking:
+        return True
     if not (states := list_attempt_states(step, report)):
         return report.matches_all(step.components)
     return any(state != node_pb2.UPDATE_STATE_STAGING for state in states)

@@ -193,6 +193,7 @@ class _StepTracker:
         self._is_changed = True
         if (step.state, transition.to) == (StepPhase.SOAKING.value, StepPhase.FAILED):
             withhold_waiting_edits(self._node, step)
+        step.was_soaking |= step.state == StepPhase.SOAKING.value and transition.to.value in AWAITING_RESULT
         step.state = cast("StepState", transition.to.value)
         step.reason = observation.value
         set_time(step.update_time, self._now_ms)
