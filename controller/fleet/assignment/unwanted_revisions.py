@@ -1,6 +1,6 @@
 """Keeps a revision that was aborted or is being undone from spreading.
 
-Invariant: a component never gets a value that the abort or undo takes back. It keeps what it runs instead.
+Invariant: a component never gets a value that the abort or undo reverts. It keeps what it runs instead.
 
 A pin can outlast the decision: an undo proceeds in waves, and may await approval. For example, version 2.0 is stable
 and is being undone to 1.0:
@@ -25,7 +25,7 @@ from souverix.v1.node_pb2 import ComponentSpec
 
 
 class UnwantedRevision(NamedTuple):
-    """A revision that would give a node values which an abort or an undo takes back."""
+    """A revision that would give a node values which an abort or an undo reverts."""
 
     policy: str
     revision: Revision

@@ -123,7 +123,7 @@ RULES: Final[dict[drift_pb2.WaitReason, Rule]] = {
         Stage.RECORDED,
         StepEffect.WITHDRAWS,
         "A newer revision gives the step's components another spec, the change would install values that an abort or "
-        "an undo takes back, or the job has expired or was deleted.",
+        "an undo reverts, or the job has expired or was deleted.",
         "the node's next revision",
         (aspects.DESIRED_STATE, *_PROGRESS),
         _DECISIONS,
