@@ -11,6 +11,7 @@ Stored node summaries contain drift ratings, so increase `SUMMARY_VERSION` when 
 """
 
 import re
+from functools import lru_cache
 from typing import NamedTuple
 
 #: Longer strings are not parsed, which limits the cost of a comparison.
@@ -98,8 +99,12 @@ class Version(NamedTuple):
 def read_version(text: str) -> Version | None:
     """Parses a version. Returns None for a string that has no order, such as a Git hash."""
     text = text.strip()
-    if len(text) > MAX_LENGTH:
-        return None
+    return _parse_version(text) if len(text) <= MAX_LENGTH else None
+
+
+@lru_cache(maxsize=1024)
+def _parse_version(text: str) -> Version | None:
+    """Cached, because the gate compares the same few versions for every node."""
     is_package = bool(_PACKAGE_MARKER.match(text))
     match = None if is_package else _SEMANTIC_VERSION.fullmatch(text)
     if match is None and (is_package or (_DOT_OR_REVISION.match(text) and not _GIT_HASH.match(text))):
