@@ -15,7 +15,7 @@ from tests.simulation.year import simulate_year
 
 
 def main() -> int:
-    """Returns 0 if all invariants hold for every seed, and no pair of fault kinds is missing."""
+    """Returns 0 if all invariants hold for every seed, and no invariant or pair of fault kinds was left out."""
     parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
     parser.add_argument("--scenario", choices=SCENARIOS, default="faults", help="what to simulate")
     parser.add_argument("--seeds", type=int, default=1000, help="how many fleets")
@@ -36,8 +36,11 @@ def main() -> int:
     print(summary.format_pairs())
     for first, second in summary.missing_pairs:
         print(f"{first} and {second} never occurred together")
+    print(summary.format_examinations())
+    for invariant in summary.idle_invariants:
+        print(f"{invariant} never examined anything")
     print(summary)
-    return 1 if summary.failures or summary.missing_pairs else 0
+    return 1 if summary.failures or summary.missing_pairs or summary.idle_invariants else 0
 
 
 def _run_seed(play: Callable[..., Statistics], seed: int, plant: str | None, *, verbose: bool) -> int:

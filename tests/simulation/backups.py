@@ -17,7 +17,7 @@ from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2
 from tests.simulation.bundles import MemoryLedger
 from tests.simulation.network import DOWN, SLOW_MS, UP
-from tests.simulation.world import InvariantViolated
+from tests.simulation.world import InvariantViolated, count_examination
 
 if TYPE_CHECKING:
     from tests.simulation.fleet import Controller, Fleet
@@ -177,6 +177,7 @@ class Backups:
             if self._fleet.by_name[repair.peer].parent == controller.number:
                 self._adopted_from[version].add(repair.peer)
             ancestors = len(self._fleet.network.path(controller.number, 0))
+            count_examination("I17")
             if self._given_up[version] > max(1, len(self._adopted_from[version])) + ancestors:
                 stream = stream_from_message(truncation.stream)
                 raise InvariantViolated(

@@ -6,6 +6,7 @@ import os
 import sys
 import time
 import traceback
+from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
@@ -17,6 +18,7 @@ from tests.simulation.history import Statistics
 from tests.simulation.mix import SHARES
 from tests.simulation.run import simulate, simulate_rollouts
 from tests.simulation.theft.play import EXCLUDED_KINDS, simulate_theft
+from tests.simulation.world import EXAMINATIONS
 
 #: Maximum number of worker processes. The smallest machine has two cores.
 MAX_WORKERS = 2
@@ -32,6 +34,19 @@ FAILURES_SHOWN = 10
 
 #: Number of seeds from which a campaign fails unless every pair of fault kinds has occurred together.
 SEEDS_FOR_ALL_PAIRS = 1000
+
+#: Number of seeds from which a campaign fails unless each invariant of its scenario has examined something.
+SEEDS_FOR_ALL_INVARIANTS = 300
+
+_GENERAL_INVARIANTS = (1, 2, 3, 4, 5, 6, 7, 9, 10, 12, 15, 16, 46)
+
+#: The numbers of the invariants that each scenario is meant to check. It may also examine others.
+SCENARIO_INVARIANTS = {
+    "faults": (*_GENERAL_INVARIANTS, 11, 17, 21, 22, 23, 45),
+    "rollouts": (*_GENERAL_INVARIANTS, 18, 19, 20, *range(24, 30), *range(34, 40), 43, 44, 47),
+    "disasters": (*_GENERAL_INVARIANTS, 30, 31, 32, 33, 45),
+    "theft": (*_GENERAL_INVARIANTS, 40, 41, 42, 45),
+}
 
 #: The simulations that a seed can drive.
 SCENARIOS: dict[str, Callable[..., Statistics]] = {
@@ -69,12 +84,26 @@ class Summary:
     seconds: float = 0.0
     figures: Statistics = field(default_factory=Statistics)
     failures: list[Failure] = field(default_factory=list)
+    #: How often each invariant has examined something.
+    examinations: Counter[str] = field(default_factory=Counter)
 
     def add(self, other: Summary) -> None:
         """Adds the results of another range."""
         self.seeds += other.seeds
         self.figures.add(other.figures)
         self.failures.extend(other.failures)
+        self.examinations += other.examinations
+
+    @property
+    def idle_invariants(self) -> list[str]:
+        """The scenario's invariants that never examined anything, although the campaign was large enough."""
+        numbers = SCENARIO_INVARIANTS[self.scenario] if self.seeds >= SEEDS_FOR_ALL_INVARIANTS else ()
+        return [name for number in numbers if not self.examinations[name := f"I{number}"]]
+
+    def format_examinations(self) -> str:
+        """Returns how often each invariant has examined something."""
+        names = sorted(self.examinations, key=lambda name: int(name[1:]))
+        return "examined: " + " ".join(f"{name}={self.examinations[name]}" for name in names)
 
     @property
     def kinds(self) -> list[str]:
@@ -116,12 +145,13 @@ class Summary:
 
 def run_range(start: int, seeds: int, *, scenario: str = "faults") -> Summary:
     """Simulates consecutive seeds in this process."""
-    summary = Summary(scenario, seeds)
+    summary, earlier_examinations = Summary(scenario, seeds), EXAMINATIONS.copy()
     for seed in range(start, start + seeds):
         try:
             summary.figures.add(SCENARIOS[scenario](seed))
         except Exception as error:  # noqa: BLE001 whatever a seed brings up is a finding of that seed
             summary.failures.append(Failure(scenario, seed, _reason(error)))
+    summary.examinations = EXAMINATIONS - earlier_examinations
     return summary
 
 

@@ -29,7 +29,7 @@ from tests.simulation.attention import retire
 from tests.simulation.fleet import Controller, Fleet, leader_of
 from tests.simulation.network import DOWN, UP
 from tests.simulation.replica import Replica
-from tests.simulation.world import InvariantViolated
+from tests.simulation.world import InvariantViolated, count_examination
 
 PRINCIPAL = "user:planner"
 
@@ -252,6 +252,7 @@ class DeclaredDomains:
             own = leader_of(child).state
             for ancestor in self._list_ancestors(child):
                 state = leader_of(ancestor).state
+                count_examination("I45")
                 if not state.authority.has_controller(child.domain):
                     raise InvariantViolated("I45", f"{ancestor.name} still waits for {child.name}")
                 for domain in (child.domain, _get_cluster(child)):

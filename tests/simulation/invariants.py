@@ -25,7 +25,7 @@ from tests.simulation.keys import ROOT, VERIFIER
 from tests.simulation.losses import check_losses, is_reported, iter_writes, list_reports
 from tests.simulation.observed_state import ObservedState
 from tests.simulation.replica import MAX_REPLAYS
-from tests.simulation.world import InvariantViolated
+from tests.simulation.world import InvariantViolated, count_examination, require
 
 #: The maximum skew between correct clocks.
 HONEST_SKEW_MS = 3_000
@@ -108,8 +108,9 @@ def _check_void(fleet: Fleet, states: dict[str, FederationState], void: _Void) -
     for name, state in ((member.name, states[member.name]) for member in fleet.members):
         for stream, stream_state in state.streams.items():
             last = void.last(stream)
-            if last is not None and stream_state.applied > last:
-                _fail("I10", f"{name} has {stream} in effect up to {stream_state.applied}, revoked at {last}")
+            if last is not None:
+                message = f"{name} has {stream} in effect up to {stream_state.applied}, revoked at {last}"
+                require(stream_state.applied <= last, "I10", message)
         for key, siblings in state.table.items():
             for write in siblings:
                 if void.write(key, write.dot):
@@ -203,9 +204,9 @@ def _check_in_sync(fleet: Fleet, states: dict[str, FederationState]) -> None:
             here, there = _valid_length(below, stream), _valid_length(above, stream)
             # An ancestor's audit events are never sent downstream.
             is_private = audit and fleet.by_name[stream.origin.controller].domain not in beneath
-            if here != (0 if is_private else there):
-                forged = stream in fleet.history.forged
-                _fail("I11" if forged else "I15", f"{stream}: {child.name} holds {here}, its parent {there}")
+            invariant = "I11" if stream in fleet.history.forged else "I15"
+            message = f"{stream}: {child.name} holds {here}, its parent {there}"
+            require(here == (0 if is_private else there), invariant, message)
 
 
 def _valid_length(state: FederationState, stream: StreamId) -> int:
@@ -223,6 +224,7 @@ def _check_authority(fleet: Fleet, states: dict[str, FederationState]) -> None:
         for domain in sorted(shared_domains(fleet, child)):
             one, other = below.authority.get_record(domain), above.authority.get_record(domain)
             # A restore can lose the join of a zone that must not be admitted again.
+            count_examination("I5")
             if one != other or (one is None and not fleet.is_retired(domain)):
                 _fail("I5", f"{child.name} and its parent differ on who holds {domain}")
 
@@ -255,6 +257,7 @@ def _check_convergence(fleet: Fleet, states: dict[str, FederationState]) -> None
         for domain in sorted(_replicated_domains(fleet, child)):
             below = views[child.name].get(domain, {})
             above = views[parent.name].get(domain, {})
+            count_examination("I1")
             if below != above:
                 differing = [k for k in {**below, **above} if below.get(k) != above.get(k)]
                 _fail("I1", f"{child.name} and {parent.name} differ on {differing[:3]}")
@@ -317,6 +320,7 @@ def _check_merge(fleet: Fleet, states: dict[str, FederationState], stored: Store
             if not request_of.keys() >= set(group):
                 continue  # One of the values is void or lost.
             fleet.history.figures.conflicts += 1
+            count_examination("I2")
             if not any(_values(group, request_of) <= listed for listed in recorded):
                 _fail("I2", f"the conflict of {group} on {key} is not recorded at {master.controller}")
 
@@ -354,6 +358,7 @@ def _check_durability(fleet: Fleet) -> None:
     """I3: an acknowledged write is in the log of its controller, unless a restore has replaced that log."""
     requests = {controller.name: controller.log.list_requests() for controller in fleet.controllers}
     for request_id, writer in fleet.history.acknowledged:
+        count_examination("I3")
         if request_id not in requests[writer] and (request_id, writer) not in fleet.history.destroyed:
             _fail("I3", f"{request_id} was acknowledged, but {writer} has lost it")
 
@@ -374,6 +379,7 @@ def _check_terms(fleet: Fleet, states: dict[str, FederationState]) -> None:
         winner = pick_winner(key, siblings, root.rank)
         won = tenures.get(get_execution(winner))
         ranked = [other_write for other_write in siblings if root.authority.is_term_known(key.domain, other_write.term)]
+        count_examination("I6")
         if ranked and winner not in ranked:
             _fail("I6", f"{key}: {winner.dot} wins although its term is unknown")
         # After a restore, a log may begin a second version of a term. The tenure that is valid in the end
@@ -446,6 +452,7 @@ def _check_clocks(fleet: Fleet, states: dict[str, FederationState]) -> None:
             stream = StreamId(key.domain, write.origin, lane)
             bound = fleet.history.bound_at_root(stream, write.sequence)
             effective = root.timestamp_caps.effective_hlc(key.domain, lane, write)
+            count_examination("I7")
             if bound is not None and effective > bound:
                 _fail("I7", f"{stream} {write.sequence} counts from {effective >> 16} ms, but came by {bound >> 16} ms")
 
@@ -457,8 +464,8 @@ def _check_requests(fleet: Fleet) -> None:
         ways = {execution: history.ways[execution] for execution in sorted(executions) if execution in history.ways}
         forwarders = {process for way in ways.values() for process in way[:-1]}
         for execution, (*_, executor) in ways.items():
-            if executor in forwarders and not history.tenures[execution].held:
-                _fail("I9", f"{executor} executed {request_id} too, having passed it on")
+            if not history.tenures[execution].held:
+                require(executor not in forwarders, "I9", f"{executor} executed {request_id} too, having passed it on")
 
 
 def _check_audit(fleet: Fleet, stored: Stored, void: _Void) -> None:
@@ -474,6 +481,7 @@ def _check_audit(fleet: Fleet, stored: Stored, void: _Void) -> None:
         entries = list(iter_writes(member.log.commits, Lane.AUDIT))
         accounted = at_root | {(w.origin.controller, w.hlc) for s, w in entries if void.covers(s, w.sequence)}
         for stream, write in entries:
+            count_examination("I12")
             if (stream.origin.controller, write.hlc) not in accounted and not is_reported(
                 reports, stream.domain, write
             ):

@@ -19,7 +19,7 @@ from federation.events.identifiers import Key, Lane, StreamId
 from souverix.internal.v1 import event_pb2, records_pb2
 from tests.simulation.fleet import Controller, Fleet, leader_of
 from tests.simulation.history import WriteId, identify
-from tests.simulation.world import InvariantViolated
+from tests.simulation.world import InvariantViolated, count_examination
 
 
 def iter_writes(commits: Iterable[event_pb2.Commit], lane: Lane | None = None) -> Iterator[tuple[StreamId, Write]]:
@@ -121,6 +121,7 @@ def _require_reports(
         name = identify(stream.domain, write)
         if name in accounted or holder.fleet.is_misdelivered(stream, holder):
             continue
+        count_examination("I16")
         if not is_reported(reports, stream.domain, write):
             raise InvariantViolated(
                 "I16", f"{holder.name} has lost {write.aspect} {name} ({stream} {write.sequence}), and nobody was told"

@@ -32,7 +32,7 @@ from souverix.internal.v1 import records_pb2
 from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply, ParentOffer
 from souverix.v1 import node_pb2, policy_pb2
 from tests.simulation.observed_state import has_joined
-from tests.simulation.world import InvariantViolated
+from tests.simulation.world import InvariantViolated, count_examination
 
 if TYPE_CHECKING:
     from tests.simulation.fleet import Controller, Fleet
@@ -291,6 +291,7 @@ class SiteMove:
         if MovePhase(move.phase) != MovePhase.DONE or self._successor is None:
             raise InvariantViolated("I23", f"the move stays {MovePhase(move.phase).name}")
         self._fleet.history.figures.moves += 1
+        count_examination("I23")
         if move.source in state.authority.records:
             _fail(f"{move.source} is not retired")
         if move.open_writers:

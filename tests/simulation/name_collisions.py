@@ -25,7 +25,7 @@ from souverix.v1 import authority_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.simulation.fleet import Controller, Fleet
 from tests.simulation.history import SHARED_IDS
 from tests.simulation.keys import signer_of
-from tests.simulation.world import InvariantViolated
+from tests.simulation.world import InvariantViolated, count_examination
 
 NODE = "nodes/twin"
 POLICY = "policies/mine"
@@ -198,6 +198,7 @@ def _check_meanings(state: FederationState) -> None:
         values += [(w.origin, w.body().reported_version) for w in reports]
         for origin, meant in values:
             # A controller applies its own events even if their domain's declaration is void. The ID then has no owner.
+            count_examination("I21")
             if meant != name and (name or origin.controller != state.controller):
                 _fail(f"{state.controller} has a value of {meant} in {name}")
     for stream in state.blocked - state.voided.streams.keys():

@@ -14,7 +14,7 @@ from souverix.internal.v1 import event_pb2
 from tests.simulation.fields.checks import check_commit
 from tests.simulation.history import SHARED_IDS, History
 from tests.simulation.theft.record import TheftObserver
-from tests.simulation.world import InvariantViolated
+from tests.simulation.world import InvariantViolated, count_examination
 
 
 def has_joined(state: FederationState, domain: str) -> bool:
@@ -151,6 +151,7 @@ class ObservedState(FederationState):
     def _check_grounds(self, stream: StreamId, write: Write, writer: str) -> None:
         # An upstream controller can also vouch for events, by their chain hash.
         is_certified = [key_id for _, key_id in self.streams[stream].keys[-1:]] == [""]
+        count_examination("I4")
         if writer not in self._granted and not is_certified:
             raise InvariantViolated(
                 "I4", f"{self.controller} applies {stream} {write.sequence} before its writer's key"

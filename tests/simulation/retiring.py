@@ -14,7 +14,7 @@ from federation.writes.proposal import Proposal
 from souverix.v1 import authority_pb2
 from tests.simulation.fleet import Controller, Fleet
 from tests.simulation.observed_state import ObservedState
-from tests.simulation.world import InvariantViolated
+from tests.simulation.world import InvariantViolated, count_examination
 
 PRINCIPAL = "user:closer"
 
@@ -62,6 +62,8 @@ class Retirements:
     def _check_link(self, child: Controller) -> None:
         parent = self._ancestors(child)[0]
         offset = _state(parent).retired_at.get(child.domain)
+        if offset is not None:
+            count_examination("I22")
         if (offset is not None) != (child.is_dismissed and not child.is_linked) and not child.has_left:
             _fail(f"{child.name} is linked: {child.is_linked}; retired with commit: {offset}")
         for data in parent.log.data[offset + 1 :] if offset is not None else ():

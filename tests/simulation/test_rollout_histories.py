@@ -384,7 +384,7 @@ def test_an_expired_job_stays_expired_when_the_clock_is_set_back(story: RolloutS
     story.b.set_online(True)
     story.users.retry_job(job := story.users.jobs[0])
     assert AtRest(story).statuses[job].state == rollout_pb2.ROLLOUT_STATE_EXPIRED
-    assert not story.b.commands
+    assert not story.b.commands.runs
 
 
 def test_unresponsive_node_that_returns_healthy_waits_for_its_wave(story: RolloutScenario) -> None:

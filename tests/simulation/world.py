@@ -2,6 +2,7 @@
 
 import heapq
 import random
+from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
@@ -18,6 +19,22 @@ class InvariantViolated(AssertionError):
     def __init__(self, invariant: str, message: str) -> None:
         super().__init__(f"{invariant}: {message}")
         self.invariant = invariant
+
+
+#: How often each invariant has examined something in this process. An invariant that never does cannot fail.
+EXAMINATIONS = Counter[str]()
+
+
+def count_examination(invariant: str) -> None:
+    """Records that a check has found something to which an invariant applies."""
+    EXAMINATIONS[invariant] += 1
+
+
+def require(condition: object, invariant: str, message: str) -> None:
+    """Counts an examination, and raises `InvariantViolated` unless the condition is true."""
+    count_examination(invariant)
+    if not condition:
+        raise InvariantViolated(invariant, message)
 
 
 class World:

@@ -32,7 +32,7 @@ from tests.simulation.fleet import Controller, leader_of
 from tests.simulation.losses import iter_writes
 from tests.simulation.observed_state import has_joined
 from tests.simulation.recovery import Leader
-from tests.simulation.world import InvariantViolated
+from tests.simulation.world import InvariantViolated, count_examination
 
 
 class Checks:
@@ -50,6 +50,7 @@ class Checks:
         if not self._has_detected_restore(state) or self._is_awaiting_replacement_grant():
             return
         for withdrawal in self._list_valid(state):
+            count_examination("I30")
             if withdrawal.is_undone(state) and leader.extends_trust and not self._believes_parent(withdrawal):
                 raise InvariantViolated(
                     "I30", f"{victim.name} trusts {withdrawal.zone.name} despite its {withdrawal.key.aspect}"
@@ -95,6 +96,7 @@ class Checks:
         deferred = state.validity.restrictions.list_deferred()
         is_revocation_deferred = any(revocation.controller == victim.name for revocation in deferred)
         for withdrawal in self._list_valid(state):
+            count_examination("I31")
             is_linked = withdrawal.zone in fleet.zones and withdrawal.zone.is_linked
             if is_linked and withdrawal.zone.domain in state.authority.retired:
                 raise InvariantViolated("I31", f"{withdrawal.zone.name} is retired, and still linked")
@@ -189,9 +191,11 @@ class Checks:
         for zone in fleet.zones:
             is_rejected = fleet.declared is not None and zone in fleet.declared.rejected
             is_excluded = zone in fleet.stolen or (is_rejected and zone.domain in state.authority.retired)
+            count_examination("I32")
             if not is_excluded and not has_joined(state, zone.domain):
                 raise InvariantViolated("I32", f"{zone.name} is locked out")
             log = b"".join(zone.log.data)
             for sibling in fleet.zones:
+                count_examination("I33")
                 if sibling is not zone and reason_for(sibling).encode() in log:
                     raise InvariantViolated("I33", f"{zone.name} knows about {sibling.name}")

@@ -20,7 +20,7 @@ from tests.simulation.fields.ledger import (
     list_last_changes,
 )
 from tests.simulation.history import History
-from tests.simulation.world import InvariantViolated
+from tests.simulation.world import InvariantViolated, count_examination
 
 ROLE = ("role",)
 
@@ -54,6 +54,7 @@ def _check_key(ledger: FieldLedger, state: FederationState, key: Key) -> None:
         ledger.checked_values.add((edits, value.raw))
         fields = flatten(value.body())
         for path in sorted(set(fields).union(*(edit.fields for edit in edits))):
+            count_examination("I46")
             if expected := explain_undone_change(edits, path, fields.get(path)):
                 raise InvariantViolated(
                     "I46", f"{state.controller} reads {fields.get(path)} in {path} of {key}, not {expected}"

@@ -14,11 +14,11 @@ from controller.fleet.revisions.holds import is_manual
 from federation.state.name_collisions import is_hidden_by_collision
 from souverix.v1 import authority_pb2, rollout_pb2
 from tests.simulation.bundles import Bundle, export_missing, import_bundle
-from tests.simulation.rollouts.checks import require
 from tests.simulation.rollouts.harness import Rollouts
 from tests.simulation.rollouts.model import CANARY, CRASHES, FALLS_BACK, ROOT, Policy
 from tests.simulation.rollouts.nodes import Node
 from tests.simulation.rollouts.users import CANARY_WAVE, strategy
+from tests.simulation.world import require
 
 POLICY, TAG, KEY = Policy(ROOT, "travel"), "travel", "trip"
 

@@ -8,10 +8,10 @@ from controller.fleet.state_view import exists
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
 from souverix.v1 import drift_pb2, rollout_pb2
-from tests.simulation.rollouts.checks import require
 from tests.simulation.rollouts.counts import RolloutCounts, describe
 from tests.simulation.rollouts.harness import Rollouts, Twin
 from tests.simulation.rollouts.model import CANARY, ROOT, VERSION, Policy, Values, crosses_irreversible_reason
+from tests.simulation.world import require
 from tests.support.waits import list_delays
 
 

@@ -10,9 +10,9 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from souverix.v1 import rollout_pb2
-from tests.simulation.rollouts.checks import require
 from tests.simulation.rollouts.model import find_lead
 from tests.simulation.rollouts.nodes import Node
+from tests.simulation.world import require
 
 if TYPE_CHECKING:
     from tests.simulation.rollouts.harness import Rollouts

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from tests.simulation.rollouts.model import REMOVED, Policy, Spec, spec_of
 from tests.simulation.rollouts.nodes import Node
-from tests.simulation.world import InvariantViolated
+from tests.simulation.world import InvariantViolated, count_examination
 from tests.support.causes import Causes, Content, Decision, UncausedChange
 
 if TYPE_CHECKING:
@@ -70,6 +70,7 @@ class NodeCauses:
         content = _flatten({name: component.values for name, component in node.components.items()})
         try:
             for explanation in self._causes.record_content(node.name, content):
+                count_examination("I43")
                 self._world.trace(explanation)
         except UncausedChange as error:
             raise InvariantViolated("I43", str(error)) from None

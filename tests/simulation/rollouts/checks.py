@@ -10,9 +10,10 @@ from controller.features.rollouts.engine import RolloutDecision
 from controller.features.rollouts.nodes import StepStart
 from controller.features.rollouts.rollout import Rollout, read_rollout_record
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
-from controller.fleet.assignment.record import Assignment, Step, find_step
+from controller.fleet.assignment.record import Assignment, Step, find_step, get_replaced_revision
+from controller.fleet.assignment.restore_holds import read_restore_hold
 from controller.fleet.assignment.rules import id_or_empty
-from controller.fleet.assignment.states import BROKEN_PHASES, IN_PROGRESS
+from controller.fleet.assignment.states import AWAITING_RESULT, BROKEN_PHASES, IN_PROGRESS
 from controller.fleet.assignment.states import StepPhase as StepState
 from controller.fleet.configuration_drift import compute_configuration_hash
 from controller.fleet.revisions.decisions import parse_generation
@@ -41,16 +42,10 @@ from tests.simulation.rollouts.model import (
     values_of,
 )
 from tests.simulation.rollouts.nodes import Node
-from tests.simulation.world import InvariantViolated
+from tests.simulation.world import require
 
 if TYPE_CHECKING:
     from tests.simulation.rollouts.harness import Rollouts
-
-
-def require(condition: object, invariant: str, message: str) -> None:
-    """Raises `InvariantViolated` unless the condition is true."""
-    if not condition:
-        raise InvariantViolated(invariant, message)
 
 
 class Checks:
@@ -67,6 +62,8 @@ class Checks:
         #: By command and node: the node's other commands that the issuer should have known of.
         self._known_commands: dict[tuple[str, Node], set[str]] = {}
         self._moved_commands = defaultdict[Node, set[str]](set)
+        #: The IDs of the steps that users' decisions allow to interrupt a soak.
+        self._urgent_steps: set[str] = set()
         self._last_delivered: dict[Node, action_pb2.ResolvedConfig] = {}
 
     def has_replaced_holder(self, name: str) -> bool:
@@ -75,7 +72,7 @@ class Checks:
 
     def has_run(self, node: Node, job: str) -> bool:
         """Returns whether a node has run a job's command successfully."""
-        return any(self.jobs[command_id] == job and succeeded for command_id, succeeded in node.commands.items())
+        return any(self.jobs.get(command_id) == job and is_ok for command_id, is_ok in node.commands.runs.items())
 
     def _trace(self, controller: str, node: Node, record: Assignment) -> None:
         """Prints a node's new assignment in a verbose simulation."""
@@ -95,8 +92,9 @@ class Checks:
         ]
         yield
         if (stop := decision.update and decision.update.stop) and stop.abort and not domain_rollout.is_job:
-            rollouts.causes.note_rollback(domain_rollout.name, "the failure")
-            rollouts.kept_changes.note_abort(domain_rollout.name)
+            rollouts.note_abort(
+                Policy(domain_rollout.owner, domain_rollout.id), decision.rollout.revision, "the failure"
+            )
         self._check_record(
             proposal.state,
             decision.rollout,
@@ -108,6 +106,7 @@ class Checks:
             if new.record == old.record:
                 continue
             self._trace(proposal.state.controller, node, new.record)
+            self._note_urgency(domain_rollout, old, new)
             reverted = self._check_overtaking(domain_rollout.name, old, new)
             # The engine may also pin hidden revisions of other policies. A step that leaves a policy stores no pin.
             pinned = {**new.record.pins, domain_rollout.name: start.node_class.revision}
@@ -124,7 +123,7 @@ class Checks:
             if [e.id for e in new.record.steps] == [e.id for e in old.record.steps]:
                 self._check_pin(node, old, new)
             if domain_rollout.is_job:
-                self._check_job_step(domain_rollout, start, new)
+                self._check_job_step(domain_rollout, start, old, new)
                 command_id = new.record.steps[-1].command_id
                 self.jobs[command_id] = domain_rollout.name
                 known = _list_node_commands(proposal.state, node) | self._moved_commands[node]
@@ -184,7 +183,8 @@ class Checks:
             if VERSION in wanted and wanted != before.get(name):
                 state = new.report.get_component_state(name)
                 running = {VERSION: 0} | values_of(state.version, state.configuration, state.updater)
-                is_catching_up = name in new.rendered.held and self._is_desired(node, new, name, running)
+                is_held = name in read_restore_hold(new.state_view, new.domain, new.subject)
+                is_catching_up = is_held and self._is_desired(node, new, name, running)
                 require(
                     wanted == running or is_catching_up or crosses_irreversible_reason(running, wanted),
                     "I18",
@@ -203,14 +203,17 @@ class Checks:
         desired = declaration.merge(rollouts.specs(revisions)).get(name, {})
         return running == {VERSION: 0} | desired
 
-    def _check_job_step(self, domain_rollout: DomainRollout, start: StepStart, new: AssignedNode) -> None:
+    def _check_job_step(
+        self, domain_rollout: DomainRollout, start: StepStart, old: AssignedNode, new: AssignedNode
+    ) -> None:
         """I20: only a canary runs a job before one has run it successfully, unless the node moved into an empty job."""
         empty_ms = self._found_empty_ms.get(domain_rollout.name)
         if empty_ms is not None and self._rollouts.nodes[start.node].reassigned_ms >= empty_ms:
             return
         lead_domain = _find_lead(domain_rollout.owner, new)
         lead, nodes = read_rollout_record(new.state_view, domain_rollout, lead_domain), self._rollouts.nodes.values()
-        if not (start.node_class.is_broken or self._is_canary(domain_rollout.name, lead, start, new)):
+        is_repair = (find_step(old.record, domain_rollout.name) or Step()).state in BROKEN_PHASES
+        if not (is_repair or self._is_canary(domain_rollout.name, lead, start, new)):
             require(
                 any(self.has_run(node, domain_rollout.name) for node in nodes) or lead.changes_nothing,
                 "I20",
@@ -251,8 +254,8 @@ class Checks:
         node, edit = nodes[start.node], self._rollouts.edits[policy][revision.id]
         last, step = (find_step(record.record, name) or Step() for record in (old, new))
         if step.id != last.id:
-            self._check_soak_kept(policy, previous, last, step)
-        if previous is not None and previous.is_aborted and revision.is_stable:
+            self._check_soak_kept(last, step)
+        if self._rollouts.may_be_aborted(name, old.pinned_revision(name)) and revision.is_stable:
             return
         described = f"{node.name} gets {name} {revision.id}"
         require(not revision.is_paused, "I29", f"{described}, which is paused")
@@ -310,9 +313,7 @@ class Checks:
             return set()
         described = f"{step.id} does not wait for {others[0].id}"
         require(not step.command_id and all(e.state == StepState.SOAKING.value for e in others), "I20", described)
-        previous = old.assignments.revision(name, old.pinned_revision(name))
-        policy = next(policy for policy in rollouts.edits if policy.name == name)
-        require(self._cannot_wait(policy, previous, step), "I20", described)
+        require(step.id in self._urgent_steps, "I20", described)
         names = {component.name for component in step.components}
         interrupted = [other for other in others if any(component.name in names for component in other.components)]
         for other in interrupted:
@@ -325,27 +326,27 @@ class Checks:
             and new.is_at_revision(other.source, other.previous_revision)
         }
 
-    def _cannot_wait(self, policy: Policy, previous: Revision | None, step: Step) -> bool:
-        """Returns whether a step is for an abort, an undo or a removal, or may follow a void."""
-        rollouts = self._rollouts
+    def _note_urgency(self, domain_rollout: DomainRollout, old: AssignedNode, new: AssignedNode) -> None:
+        """Records a new step that is for an abort, an undo, a removal or a void, or that replaces such a step."""
+        rollouts, name, policy = self._rollouts, domain_rollout.name, Policy(domain_rollout.owner, domain_rollout.id)
+        if domain_rollout.is_job or (step := find_step(new.record, name)) is None:
+            return
+        last, previous_id = find_step(old.record, name) or Step(), old.pinned_revision(name)
         spec = rollouts.edits[policy][step.revision].spec if step.revision else None
-        generation = previous.generation if previous else 0
-        return (
-            (previous is not None and previous.is_aborted)
+        generation = parse_generation(previous_id) if previous_id else 0
+        if step.id != last.id and (
+            rollouts.may_be_aborted(name, previous_id)
             or any(e == policy and parse_generation(undo) >= generation for e, undo in rollouts.users.undos)
             or (spec is not None and any(part.updater in REMOVALS for part in spec.components.values()))
             or rollouts.has_revocations
-        )
+            or (last.id in self._urgent_steps and last.state in AWAITING_RESULT)
+        ):
+            self._urgent_steps.add(step.id)
 
-    def _check_soak_kept(self, policy: Policy, previous: Revision | None, last: Step, step: Step) -> None:
+    def _check_soak_kept(self, last: Step, step: Step) -> None:
         """I20: a step replaces a soaking one only for an abort, an undo, a removal or a revocation."""
-        if not (step.interrupts_soak or last.state == StepState.SOAKING.value):
-            return
-        require(
-            last.interrupts_soak or self._cannot_wait(policy, previous, step),
-            "I20",
-            f"{step.id} does not wait for the soak of {last.id}",
-        )
+        if step.interrupts_soak or last.state == StepState.SOAKING.value:
+            require(step.id in self._urgent_steps, "I20", f"{step.id} does not wait for the soak of {last.id}")
 
     def _check_soak_delivery(self, assigned: AssignedNode, node: Node, delivered: action_pb2.ResolvedConfig) -> None:
         """I20: a soaking step's components get no other spec, and only a change that cannot wait interrupts a soak."""
@@ -353,11 +354,10 @@ class Checks:
         for name, part in delivered.components.items():
             if attempt := part.interrupted_attempt:
                 policy, revision_id, _ = attempt.rsplit("/", 2)
-                revision = assigned.assignments.revision(policy, revision_id)
                 require(
                     part.updater in REMOVALS
-                    or any(step.interrupts_soak for step in steps)
-                    or (revision is not None and revision.is_aborted)
+                    or any(step.id in self._urgent_steps for step in steps)
+                    or rollouts.may_be_aborted(policy, revision_id)
                     or not rollouts.users.undos.isdisjoint(rollouts.pins(assigned).items())
                     or rollouts.has_revocations,
                     "I20",
@@ -366,7 +366,7 @@ class Checks:
                 continue
             config_hash = compute_configuration_hash(part.document) if part.HasField("document") else ""
             for step in steps:
-                is_soaking = step.state == StepState.SOAKING.value and not step.interrupts_soak
+                is_soaking = step.state == StepState.SOAKING.value and step.id not in self._urgent_steps
                 soaking = [(e.version, e.config_hash) for e in step.components if is_soaking and e.name == name]
                 require(
                     soaking in ([], [(part.target_version, config_hash)]),
@@ -448,7 +448,8 @@ class Checks:
             described = f"{node.name} runs {name} {component.values} and is sent {values}"
             # A rollback during a freeze leaves out later edits, and so may only return to what the component has run.
             is_rollback = any(
-                step.is_urgent and step.id == delivered.terms.attempt for step in assigned_node.record.steps
+                step.id == delivered.terms.attempt and rollouts.may_be_aborted(step.source, get_replaced_revision(step))
+                for step in assigned_node.record.steps
             )
             earlier_values = ({VERSION: 0}, *(target for restarted, target in node.restarts if restarted == name))
             is_return = is_rollback and any(values.items() <= earlier.items() for earlier in earlier_values)
@@ -465,11 +466,11 @@ class Checks:
 
     def command_started(self, node: Node, command_id: str) -> None:
         """I28: a node runs a job's command once."""
-        job, known = self.jobs[command_id], self._known_commands
+        job, known = self.jobs.get(command_id), self._known_commands
         may_have_failed = node.has_failed or node.moves or self._rollouts.may_have_lost_writes
-        if may_have_failed and job in self._rollouts.users.retried_jobs:
+        if job is None or (may_have_failed and job in self._rollouts.users.retried_jobs):
             return
-        for other in node.commands:
+        for other in sorted(node.commands.runs.keys() & self.jobs.keys()):
             was_known = other in known[command_id, node] or command_id in known[other, node]
             require(self.jobs[other] != job or not was_known, "I28", f"{node.name} runs {job} again")
 

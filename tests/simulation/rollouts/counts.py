@@ -13,7 +13,7 @@ from souverix.v1 import advice_pb2, rollout_pb2
 from tests.simulation.rollouts.harness import Rollouts, Twin
 from tests.simulation.rollouts.model import CANARY, VERSION, Policy, spec_of
 from tests.simulation.rollouts.nodes import Node
-from tests.simulation.world import InvariantViolated
+from tests.simulation.world import InvariantViolated, count_examination
 
 _UPDATING = (rollout_pb2.ROLLOUT_STATE_RUNNING, rollout_pb2.ROLLOUT_STATE_TAIL)
 
@@ -32,7 +32,7 @@ class RolloutCounts:
         for path in sorted(paths):
             rollout = read_rollout(root.state, self._run._replace(domain=path[-1]))
             assert rollout is not None
-            selection = RolloutNodes(root.state, rollout).select(snapshot, groups=rollouts.leaders[root].groups)
+            selection = RolloutNodes(root.state, rollout).select(snapshot, groups=rollouts.leaders[root].nodes.groups)
             for index, state in enumerate(selection.states):
                 node = rollouts.nodes[selection.node_id(index)]
                 self._states[node], self._waves[node] = NODE_STATES[state], selection.waves[index]
@@ -168,6 +168,7 @@ class RolloutCounts:
         return pinned == revision or not any(twin.declaration.is_selected(self._policy, e) for e in specs)
 
     def _require(self, condition: bool, invariant: str, problem: str) -> None:
+        count_examination(invariant)
         if not condition:
             nodes = {node.name: f"{state} in wave {self._waves[node]}" for node, state in self._states.items()}
             raise InvariantViolated(invariant, f"{describe(self._status)} and explains {nodes}, but {problem}")

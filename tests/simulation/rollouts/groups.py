@@ -21,9 +21,9 @@ from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, LINK_STATE, NOD
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import action_pb2
 from souverix.v1 import connectivity_pb2, node_pb2
-from tests.simulation.rollouts.checks import require
 from tests.simulation.rollouts.model import GROUP_LABEL, JOB_COMPONENT, REMOVED, ROOT, VERSION
 from tests.simulation.rollouts.nodes import Component, Node
+from tests.simulation.world import require
 
 if TYPE_CHECKING:
     from tests.simulation.rollouts.harness import Rollouts
@@ -99,7 +99,7 @@ class Groups:
             return
         for other in self.observed if node in self.observed else ():
             # A repair may have been admitted after this change.
-            is_idle = other.update is None or other in self._repairs
+            is_idle = not (other.update or other.commands.running) or other in self._repairs
             require(
                 other is node
                 or (other.is_online and is_idle and not any(other.components[e].is_down for e in working)),
@@ -161,12 +161,13 @@ def _read_member(state_view: StateView, domain: str, node: Node) -> _Member:
 
 
 def _list_admissions(state_view: StateView, domain: str, node: Node) -> dict[str, Collection[str]]:
-    """Returns the components that each of a node's steps and permitted targets touches."""
+    """Returns the components that each of a node's steps, permitted targets and permitted commands touches."""
     steps = read_assignment(state_view, domain, node.subject).steps
-    permitted = read_permit(state_view, domain, node.name).components
+    permit = read_permit(state_view, domain, node.name)
     return {
         **{step.id: [e.name for e in step.components] or [JOB_COMPONENT] for step in steps},
-        **{f"{name}/{digest}": [name] for name, digest in permitted.items()},
+        **{f"{name}/{digest}": [name] for name, digest in permit.components.items()},
+        **{command_id: [JOB_COMPONENT] for command_id in permit.command_ids},
     }
 
 

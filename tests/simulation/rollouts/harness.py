@@ -1,5 +1,6 @@
 """Adds nodes, users and rollout engines to a simulated fleet."""
 
+import math
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
@@ -28,12 +29,16 @@ from tests.simulation.rollouts.kept_changes import KeptChanges
 from tests.simulation.rollouts.leaders import Leader
 from tests.simulation.rollouts.model import ROOT, Change, Declaration, Edit, Policy, Spec
 from tests.simulation.rollouts.nodes import Node
+from tests.simulation.rollouts.restrictions import Restrictions
 from tests.simulation.rollouts.users import Users
 from tests.simulation.rollouts.waves import Waves
 from tests.simulation.world import InvariantViolated
 
 #: The number of ticks within which a fleet must come to rest.
 MAX_TICKS = 600
+
+#: A fleet is at rest once it has made no commit for this long. That outlasts the timeouts and the polls of its leaders.
+QUIET_MS = 61_000
 
 #: How long before a window opens or a freeze ends the clocks stop skipping. Controllers must wake up by themselves.
 LEAD_MS = 2_000
@@ -67,7 +72,7 @@ class Rollouts:
         self.last_rest_ms, self.has_recent_faults = 0, True
         self.checks, self.budgets, self.users = Checks(self), Budgets(self), Users(self)
         self.waves, self.groups, self.causes = Waves(self), Groups(self), NodeCauses(self)
-        self.kept_changes = KeptChanges(self)
+        self.kept_changes, self.restrictions = KeptChanges(self), Restrictions(self)
         #: When the windows that users have declared open, and when their freezes end.
         self.restriction_ends_ms: set[int] = set()
         self._timers = 0
@@ -145,6 +150,17 @@ class Rollouts:
             }
         )
 
+    def note_abort(self, policy: Policy, revision: str, description: str) -> None:
+        """Records that a user or the failure limit has aborted a revision."""
+        self.causes.note_rollback(policy.name, description)
+        self.kept_changes.note_abort(policy.name)
+        self.edits[policy][revision].was_aborted = True
+
+    def may_be_aborted(self, policy: str, revision: str) -> bool:
+        """Returns whether an abort can apply to a revision of the policy with a resource name."""
+        edits = next((edits for other, edits in self.edits.items() if other.name == policy), {})
+        return revision in edits and edits[revision].may_be_aborted
+
     # Events.
 
     def note(self, replica: Replica, applied: AppliedCommit | None) -> None:
@@ -155,7 +171,7 @@ class Rollouts:
             self.leaders[replica].note(applied)
 
     def tick(self) -> None:
-        """Lets the leaders check their deadlines and links, and an operator look for stray agents."""
+        """Lets the leaders check their timers and links, and an operator look for stray agents."""
         for node in self.nodes.values():
             self.rejoin_if_stray(node)
         for leader in self._current_leaders():
@@ -165,7 +181,7 @@ class Rollouts:
         """Tells a node's controller that the node has a new report, or has connected or disconnected."""
         replica = self.fleet.controller_of_domain[node.domain].leader
         if replica in self.leaders:
-            self.leaders[replica].queue([node])
+            self.leaders[replica].sessions.queue.add(node)
 
     def rejoin_if_stray(self, node: Node) -> None:
         """Follows a `stray-agent` attention item: joins the agent to its node's controller, once that lists it."""
@@ -184,6 +200,7 @@ class Rollouts:
         self._world.trace(f"{node.name} leaves {node.domain} and joins {domain}")
         self.notify_controller(node)
         node.domain = domain
+        node.connection += 1
         self.notify_controller(node)
 
     def lift_holds(self, probability: float = 1.0) -> bool:
@@ -245,14 +262,21 @@ class Rollouts:
 
     def settle(self) -> None:
         """Runs the fleet until nothing is left to do. Raises `InvariantViolated` if that never happens."""
-        self._world.renew_events()
+        world, quiet_since_ms = self._world, self._world.wall_ms
+        world.renew_events()
         for _ in range(MAX_TICKS):
             was_idle, commits = self._is_idle(), self._count_commits()
             self.advance()
-            if was_idle and self._is_idle() and commits == self._count_commits():
-                self._world.trace("the rollouts are at rest")
-                self.waves.note_rest()
-                return
+            if commits != self._count_commits():
+                quiet_since_ms = world.wall_ms
+            elif was_idle and self._is_idle():
+                timers_s = (leader.loop.find_next_timer_s() - leader.loop.time() for leader in self._current_leaders())
+                delay_ms = min(min(timers_s, default=math.inf) * 1000, quiet_since_ms + QUIET_MS - world.wall_ms)
+                if world.wall_ms >= quiet_since_ms + QUIET_MS:
+                    world.trace("the rollouts are at rest")
+                    self.waves.note_rest()
+                    return
+                world.idle_ms += max(0, math.ceil(delay_ms))
         raise InvariantViolated("I19", "the rollouts never come to rest")
 
     def outlast_restrictions(self) -> None:

@@ -6,8 +6,8 @@ from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
 from souverix.v1 import drift_pb2
 from tests.simulation.replica import Replica
-from tests.simulation.rollouts.checks import require
 from tests.simulation.rollouts.nodes import Node
+from tests.simulation.world import require
 from tests.support.waits import list_delays
 
 if TYPE_CHECKING:

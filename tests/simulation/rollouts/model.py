@@ -8,8 +8,8 @@ from typing import NamedTuple
 from google.protobuf.struct_pb2 import Struct
 
 from controller.fleet.state_view import StateView, exists, get_authority_table
-from federation.events.aspects import DESIRED_STATE, DOMAIN_SPEC, NODE_SPEC, POLICY
-from souverix.v1 import authority_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
+from federation.events.aspects import DESIRED_STATE, DOMAIN_SPEC, LIFECYCLE, NODE_SPEC, POLICY
+from souverix.v1 import authority_pb2, domain_pb2, lifecycle_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.simulation.fields.ledger import FieldEdit
 
 ROOT = "d0"
@@ -83,6 +83,8 @@ class Edit:
     writes: frozenset[FieldEdit]
     #: The revisions that a merge revision was built from.
     parents: Sequence[Edit]
+    #: Whether a user or the failure limit has aborted this revision's rollout, anywhere.
+    was_aborted: bool = False
     #: The node ID and step ID of each update to this revision.
     steps: set[tuple[str, str]] = field(default_factory=set)
     #: The tags that each of those nodes had when its update started.
@@ -94,6 +96,11 @@ class Edit:
     #: The change that each step outside a site had to test. If its zone later becomes a site, the site's own change is
     #: the whole spec, because no revision has passed the site's waves.
     tested_changes: dict[tuple[str, str], Change] = field(default_factory=dict)
+
+    @property
+    def may_be_aborted(self) -> bool:
+        """Whether the revision was aborted, or merges one that was."""
+        return self.was_aborted or any(parent.may_be_aborted for parent in self.parents)
 
     @property
     def may_run(self) -> bool:
@@ -218,8 +225,18 @@ def is_restricted(state_view: StateView, path: Sequence[str], subject: str, now_
         60 * int(window[:2]) + int(window[3:5]) for domain_spec in windows if (window := domain_spec.maintenance_window)
     )
     return any((now_ms // MINUTE_MS - start) % DAY_MINUTES >= WINDOW_MINUTES for start in start_minutes) or any(
-        now_ms < freeze.end_time.ToMilliseconds() for domain in domains for freeze in domain.freezes
+        freeze.start_time.ToMilliseconds() <= now_ms < freeze.end_time.ToMilliseconds()
+        for domain in domains
+        for freeze in domain.freezes
     )
+
+
+def find_service_stop(state_view: StateView, domain: str, subject: str) -> str:
+    """Returns "quarantine" or "maintenance" if users have taken a node out of service, or else an empty string."""
+    lifecycle = LIFECYCLE.read(state_view, domain, subject) or lifecycle_pb2.LifecycleState()
+    if lifecycle.phase == lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED:
+        return "quarantine"
+    return "maintenance" if lifecycle.state.startswith("MAINTENANCE") else ""
 
 
 def values_of(version: str, configuration: Struct, updater: str) -> Values:

@@ -1,5 +1,6 @@
-"""Models a node's actual state, and how its agent updates, soaks, rolls back and reports."""
+"""Models a node's actual state, and how its agent drains, updates, soaks, rolls back and reports."""
 
+import math
 from collections.abc import Iterable
 from copy import deepcopy
 from dataclasses import dataclass, field
@@ -10,6 +11,7 @@ from controller.fleet.configuration_drift import compute_configuration_hash
 from souverix.agent.v1 import action_pb2
 from souverix.component_versions import explain_irreversible
 from souverix.v1 import node_pb2
+from tests.simulation.rollouts.commands import Commands
 from tests.simulation.rollouts.model import (
     APPLICATION,
     COMPONENTS,
@@ -32,6 +34,9 @@ if TYPE_CHECKING:
 
 #: The number of updates that a node reports per component.
 UPDATES_KEPT = 4
+
+#: What the hook of a busy node answers.
+HOOK_REASON = "calls are in progress"
 
 _HEALTH_IF_DOWN = {False: node_pb2.RUNTIME_HEALTH_OK, True: node_pb2.RUNTIME_HEALTH_FAILED}
 
@@ -90,6 +95,8 @@ class Update(NamedTuple):
     is_unbudgeted: bool
     #: The revisions from which the targets were built.
     pins: dict[Policy, str]
+    #: The time from which the update must not start, by a correct clock.
+    deadline_ms: float
 
     @property
     def policy(self) -> str:
@@ -106,8 +113,14 @@ class Node:
         #: The domain whose controller the agent connects to.
         self.domain = domain
         self.is_online = True
+        #: Changes whenever the agent's stream ends.
+        self.connection = 0
+        #: Whether the components' hook postpones all changes.
+        self.is_busy = False
         self.components = {name: Component() for name in (*COMPONENTS, APPLICATION)}
+        #: The update that has started, and the one that the hook postpones.
         self.update: Update | None = None
+        self.postponed_update: Update | None = None
         #: While `update` soaks, the values that each of its components would roll back to.
         self._rollback_targets: Spec = {}
         #: Every target that a component was restarted with.
@@ -120,14 +133,15 @@ class Node:
         self.delivered_pins: dict[Policy, str] = {}
         #: The values of the last delivery that need no slot. See `Rollouts.find_unbudgeted_values`.
         self.unbudgeted_values: Spec = {}
-        #: Whether each command succeeded, by ID.
-        self.commands: dict[str, bool] = {}
+        self.commands = Commands(rollouts, self)
         self.was_offline = self.has_failed = False
         self.moves = 0
         #: When the node was last created, retagged or moved, or when its master-of-record caught up with that.
         self.reassigned_ms = 0
         self.report = node_pb2.ActualState()
         self._delivered = action_pb2.ResolvedConfig()
+        #: How far a correct clock was ahead of the sender of `_delivered`.
+        self._clock_offset_ms = 0
         self.inspect()
 
     @property
@@ -135,8 +149,10 @@ class Node:
         """Whether any component is down."""
         return any(component.is_down for component in self.components.values())
 
-    def receive(self, delivered: action_pb2.ResolvedConfig) -> None:
-        """Accepts a new desired state."""
+    def receive(self, delivered: action_pb2.ResolvedConfig, send_ms: int) -> None:
+        """Accepts a new desired state, whose deadlines are relative to the sender's time `send_ms`."""
+        self._clock_offset_ms = self._world.wall_ms - send_ms
+        self.commands.instruct(delivered, self._clock_offset_ms)
         if delivered.offline_components:
             delivered = deepcopy(delivered)
             for name in delivered.offline_components:
@@ -200,24 +216,21 @@ class Node:
             component.is_applied = True
         return bool(reached)
 
-    def run_command(self, command_id: str) -> bool:
-        """Runs a job's command unless it has already run, and returns whether it succeeded."""
-        if command_id not in self.commands:
-            self._world.trace(f"{self.name} runs command {command_id}")
-            self._rollouts.checks.command_started(self, command_id)
-            self._rollouts.groups.change_started(self, [JOB_COMPONENT])
-            fails = self._world.happens(self._rollouts.command_failure_rate)
-            self.commands[command_id] = not fails
-            self.has_failed |= fails
-            self.inspect()
-        return self.commands[command_id]
-
     def set_online(self, is_online: bool) -> None:
-        """Connects or disconnects the node. An offline node completes its update, but starts no other."""
+        """Connects or disconnects the node. An offline node goes on with its update, but starts no other."""
         self._world.trace(f"{self.name} is {'online' if is_online else 'offline'}")
         self.was_offline |= not is_online
+        self.connection += 1
         self.is_online, self._delivered = is_online, action_pb2.ResolvedConfig()
         self._rollouts.notify_controller(self)
+
+    def set_busy(self, is_busy: bool) -> None:
+        """Makes the hook postpone all changes, or lets the postponed ones start."""
+        self._world.trace(f"{self.name} is {'busy' if is_busy else 'no longer busy'}")
+        self.is_busy = is_busy
+        self.commands.resume()
+        self._replace_postponed_update(self.postponed_update)
+        self.inspect()
 
     def note_soaked(self, step: str) -> None:
         """Records that the target of the step with the ID `step` has run successfully."""
@@ -259,17 +272,43 @@ class Node:
                 updates=component.updates,
                 version_was_declared=component.version_was_declared,
                 configuration_was_declared=is_configured,
+                drain=self._describe_drain(name),
                 applied_spec_digest=component.spec_digest if component.is_applied else "",
             )
         self.report = report
         self._rollouts.notify_controller(self)
 
+    def _describe_drain(self, name: str) -> node_pb2.Drain | None:
+        if self.commands.postponed and name == JOB_COMPONENT:
+            return node_pb2.Drain(reason=HOOK_REASON, is_for_command=True)
+        is_postponed = self.postponed_update is not None and name in self.postponed_update.targets
+        return node_pb2.Drain(reason=HOOK_REASON) if is_postponed else None
+
     def _start_next(self) -> None:
-        if self.update is not None:
+        if self.update is None:
+            for open_step in filter(self._runs, self.open_steps):
+                self.note_soaked(open_step.id)
+            self._replace_postponed_update(self._find_next_update())
+
+    def _replace_postponed_update(self, update: Update | None) -> None:
+        """Cancels the postponed update, and starts or postpones `update` unless its deadline has passed."""
+        old = self.postponed_update
+        if update is not None and self._world.wall_ms >= update.deadline_ms:
+            update = None
+        if self.is_busy and old and update and (old.targets, old.step) == (update.targets, update.step):
+            self.postponed_update = update
             return
-        parts, terms = self._delivered.components, self._delivered.terms
-        for open_step in filter(self._runs, self.open_steps):
-            self.note_soaked(open_step.id)
+        self.postponed_update = None
+        for name in old.targets if old else ():
+            del self.components[name].updates[0]
+        if update is not None:
+            self._stage(update)
+        elif old is not None:
+            self._world.trace(f"{self.name} drops {old.targets} {old.step}")
+            self.inspect()
+
+    def _find_next_update(self) -> Update | None:
+        parts, terms, deadlines = self._delivered.components, self._delivered.terms, self._delivered.start_deadlines
         groups = [(list(terms.components), terms.attempt)]
         groups += [([name], "") for name in sorted(parts) if name not in terms.components]
         for names, step in groups:
@@ -278,10 +317,11 @@ class Node:
             targets = {n: e for n, e in targets.items() if not self.components[n].would_repeat_failure(parts[n], step)}
             if targets:
                 soak_ms = terms.soak_time.ToMilliseconds()
-                self._start(
-                    Update(dict(parts), targets, step, soak_ms, self._is_unbudgeted(targets), self.delivered_pins)
-                )
-                return
+                times_ms = (deadlines[name].ToMilliseconds() for name in targets if name in deadlines)
+                deadline_ms = min(times_ms, default=math.inf) + self._clock_offset_ms
+                is_unbudgeted = self._is_unbudgeted(targets)
+                return Update(dict(parts), targets, step, soak_ms, is_unbudgeted, self.delivered_pins, deadline_ms)
+        return None
 
     def _is_unbudgeted(self, targets: Spec) -> bool:
         return all(
@@ -299,10 +339,7 @@ class Node:
         ]
         return bool(components) and all(c.target(part) == c.values and not c.is_down for c, part in components)
 
-    def _start(self, update: Update) -> None:
-        self._world.trace(f"{self.name} starts {update.targets} {update.step}")
-        self._rollouts.groups.change_started(self, update.targets)
-        self.update = update
+    def _stage(self, update: Update) -> None:
         for name in update.targets:
             component, part = self.components[name], update.parts[name]
             record = node_pb2.ComponentUpdate(
@@ -313,6 +350,18 @@ class Node:
             )
             record.start_time.FromMilliseconds(self._next_report_ms())
             component.updates = [record, *component.updates][:UPDATES_KEPT]
+        if self.is_busy:
+            self._world.trace(f"{self.name} postpones {update.targets} {update.step}")
+            self.postponed_update = update
+            self._set_state(update, node_pb2.UPDATE_STATE_STAGING)
+        else:
+            self._start(update)
+
+    def _start(self, update: Update) -> None:
+        self._world.trace(f"{self.name} starts {update.targets} {update.step}")
+        self._rollouts.restrictions.update_started(self, update)
+        self._rollouts.groups.change_started(self, update.targets)
+        self.update = update
         if update.policy:
             self._rollouts.budgets.check(update.policy)
         self._set_state(update, node_pb2.UPDATE_STATE_APPLYING)
@@ -360,6 +409,7 @@ class Node:
             self.components[name].failures.append((values, update.step, update.parts[name].HasField("document")))
             record = self.components[name].updates[0]
             record.state = node_pb2.UPDATE_STATE_STUCK if is_stuck and name in failed else state
+            record.update_time.FromMilliseconds(self._next_report_ms())
             record.failed_component = "" if name in failed else failed[0]
         self.inspect()
         self._start_next()

@@ -2,8 +2,8 @@
 
 Users first work during the fleet's faults, and then during long partitions. In some fleets, a rollout then meets closed
 windows, freezes and returning nodes. Finally users fix all bad releases, and make changes that must not restart
-anything. Some fleets have redundancy groups throughout. Some end with concurrent edits, with air-gapped sites, or with
-a controller that loses finished releases.
+anything. Some fleets have redundancy groups throughout. Some end with a change that a hook postpones, with concurrent
+edits, with air-gapped sites, or with a controller that loses finished releases.
 """
 
 from collections import Counter
@@ -18,7 +18,6 @@ from souverix.v1 import policy_pb2, rollout_pb2
 from tests.simulation.fleet import Fleet
 from tests.simulation.rollouts.air_gaps import AirGaps
 from tests.simulation.rollouts.at_rest import AtRest
-from tests.simulation.rollouts.checks import require
 from tests.simulation.rollouts.harness import Rollouts
 from tests.simulation.rollouts.merges import Merges
 from tests.simulation.rollouts.model import (
@@ -38,9 +37,11 @@ from tests.simulation.rollouts.model import (
     spec_of,
 )
 from tests.simulation.rollouts.nodes import Node
+from tests.simulation.rollouts.postponements import CHANGES, RESTRICTIONS, Postponements
 from tests.simulation.rollouts.restores import Restores
 from tests.simulation.rollouts.soaks import Soaks
 from tests.simulation.rollouts.users import CANARY_WAVE, PILOT_WAVE, Changes, strategy
+from tests.simulation.world import require
 
 KEYS = ("sip.version", "sip.password", "db.version", "db.port")
 TAGS = ((), ("x",), ("x",), ("y",), ("x", "y"))
@@ -65,6 +66,9 @@ WITH_LOST_RELEASES = 0.3
 
 #: The share of fleets in which a change interrupts or overtakes a soak.
 WITH_INTERRUPTED_SOAK = 0.5
+
+#: The share of fleets in which a node is restricted while its hook postpones a change.
+WITH_POSTPONEMENT = 0.5
 
 #: Among the fleets that stamp their writes, the share in which both sides of a partition edit a policy.
 WITH_MERGES = 0.4
@@ -112,11 +116,12 @@ class RandomHistory:
         for policy in self._policies:
             values = {key: self._pick(self._good_values) for key in world.rng.sample(KEYS, 3)}
             world.after(world.between(400, 1200), partial(users.edit, policy, values, **self._pick_settings()))
-        for _ in range(world.between(2, 6)):
+        for _ in range(world.between(2, 7)):
             world.after(world.between(1200, last_ms), self._act)
 
     def check_after_faults(self) -> None:
         """Lets the rollouts settle after the faults have ended, and checks the result."""
+        self._return_nodes_to_service()
         self._rollouts.outlast_restrictions()
         AtRest(self._rollouts).check()
 
@@ -126,8 +131,7 @@ class RandomHistory:
         if self._users.jobs:
             self._move_during_job()
         self._work_during_partitions()
-        self._rollouts.outlast_restrictions()
-        AtRest(self._rollouts).check()
+        self.check_after_faults()
         self._reconnect_offline_nodes()
         if self._world.happens(WITH_WAITING_WAVES):
             self._roll_out_with_waiting_waves()
@@ -139,6 +143,10 @@ class RandomHistory:
             self._overlap_changes_of_a_pair()
         if Random(f"soaks {self._world.seed}").random() < WITH_INTERRUPTED_SOAK:
             Soaks(self._rollouts).run()
+            self._repair().check_finished()
+        if Random(f"postponements {self._world.seed}").random() < WITH_POSTPONEMENT:
+            history = Postponements(self._rollouts, self._pick(self._domains))
+            history.run(self._pick(CHANGES), self._pick(RESTRICTIONS), loses_link=self._world.happens(0.5))
             self._repair().check_finished()
         if self._fleet.root.build is not None and Random(f"merges {self._world.seed}").random() < WITH_MERGES:
             Merges(self._rollouts).run(FIXED)
@@ -160,6 +168,15 @@ class RandomHistory:
     def check_last_rollout(self) -> None:
         """Checks that retired domains did not hold up the last rollout."""
         AtRest(self._rollouts).check_up_to_date()
+
+    def _return_nodes_to_service(self) -> None:
+        """Lets the hooks allow changes, and then ends all quarantines and maintenances."""
+        rollouts = self._rollouts
+        rollouts.settle()
+        for node in rollouts.nodes.values():
+            if node.is_busy:
+                node.set_busy(False)
+            self._users.return_to_service(node)
 
     def _reconnect_offline_nodes(self) -> None:
         for node in self._rollouts.nodes.values():
@@ -230,7 +247,7 @@ class RandomHistory:
         users.edit(policy, {}, staged=True)
 
     def _overlap_changes_of_a_pair(self) -> None:
-        """Sends two rollouts, a job and an unstaged edit to a pair, which must receive all of them.
+        """Sends two rollouts, a job, a restart and an unstaged edit to a pair, which must receive all of them.
 
         The component `db`, which the edits do not touch, may have failed on one member or on both.
         """
@@ -240,10 +257,7 @@ class RandomHistory:
         rollouts.settle()
         users.set_group_label(GROUP_LABEL)
         rollouts.settle()
-        # A remote master-of-record learns of a permit only after the replication lag.
-        replica = rollouts.replica(zone)
-        if replica.state.authority.is_master_of_record(replica.controller.name, zone):
-            rollouts.groups.observed = pair
+        rollouts.groups.observed = pair
         for node in (failed := world.rng.sample(pair, pick((0, 1, 2)))):
             world.trace(f"db fails on {node.name}")
             node.fail(node.components["db"])
@@ -264,13 +278,16 @@ class RandomHistory:
             partial(edit, "limits", staged=True),
             partial(edit, "codecs", staged=False),
             partial(users.create_job, zone, strategy(budget=2)),
+            partial(users.restart, pick(pair)),
         ]
         for action in world.rng.sample(actions, len(actions)):
             action()
         if zone != ROOT and world.happens(0.3):
             rollouts.partition(zone)
         # A step of a remote master-of-record times out if a partition keeps it from the zone. A user must resume then.
-        may_time_out = rollouts.partitioned and not rollouts.groups.observed
+        replica = rollouts.replica(zone)
+        is_remote = not replica.state.authority.is_master_of_record(replica.controller.name, zone)
+        may_time_out = rollouts.partitioned and is_remote
         rollouts.settle()
         rollouts.heal()
         AtRest(rollouts).check()
@@ -431,6 +448,10 @@ class RandomHistory:
             (3, lambda: users.edit(policy, application)),
             (1, lambda: users.override(node, application)),
             (3, lambda: self._restrict(node)),
+            (3, lambda: node.set_busy(not node.is_busy)),
+            (2, lambda: users.take_out_of_service(node, pick(("quarantine", "maintenance")))),
+            (1, lambda: users.return_to_service(node)),
+            (2, lambda: users.restart(node)),
         )
         weights, calls = zip(*actions, strict=True)
         self._world.rng.choices(calls, weights)[0]()
@@ -466,7 +487,8 @@ class RandomHistory:
 
     def _add_node(self) -> None:
         canary = [CANARY] if self._world.happens(0.3) else []
-        self._users.add_node(self._pick(self._domains), *self._pick(TAGS), *canary)
+        node = self._users.add_node(self._pick(self._domains), *self._pick(TAGS), *canary)
+        node.is_busy = self._world.happens(0.15)
 
     def _add_random_pair(self) -> None:
         self._add_pair(self._pick(self._domains))

@@ -13,10 +13,10 @@ from tests.simulation.backups import Backup
 from tests.simulation.bundles import export_bundle, import_bundle
 from tests.simulation.fleet import leader_of
 from tests.simulation.rollouts.at_rest import AtRest
-from tests.simulation.rollouts.checks import require
 from tests.simulation.rollouts.harness import Rollouts
 from tests.simulation.rollouts.model import ROOT, Policy
 from tests.simulation.rollouts.users import strategy
+from tests.simulation.world import require
 
 POLICY, TAG = Policy(ROOT, "archive"), "archive"
 

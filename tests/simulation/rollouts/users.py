@@ -3,12 +3,16 @@
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from copy import deepcopy
+from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from controller.features.rollouts.status import build_rollout_message
 from controller.fleet.assignment.membership import move_assigned_node
 from controller.fleet.assignment.record import find_step_in_progress, read_assignment
+from controller.fleet.commands.issuing import build_command_records
+from controller.fleet.commands.messages import get_command_subject
+from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.fleet.revisions.decisions import RolloutId, draft_local_resume, draft_resume, read_local_decisions
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.rollouts.controls import draft_policy_action, draft_user_stop
@@ -20,13 +24,34 @@ from controller.fleet.twin.node import find_node
 from controller.replica.node_rules import draft_node
 from controller.replica.writes import WriteContext
 from federation.errors import NotFound, WrongState
-from federation.events.aspects import ARTIFACT, AUTHORITY, DESIRED_STATE, DOMAIN_SPEC, EXISTENCE, JOB, NODE_SPEC, POLICY
+from federation.events.aspects import (
+    ARTIFACT,
+    AUTHORITY,
+    COMMAND,
+    DESIRED_STATE,
+    DOMAIN_SPEC,
+    EXISTENCE,
+    JOB,
+    LIFECYCLE,
+    NODE_SPEC,
+    POLICY,
+)
 from federation.events.identifiers import Key
 from federation.rules.authority import WriteRoute
 from federation.writes.proposal import Proposal
 from souverix.client.rollouts import prune_blockers
 from souverix.internal.v1 import records_pb2
-from souverix.v1 import artifact_pb2, authority_pb2, domain_pb2, job_pb2, node_pb2, policy_pb2, rollout_pb2
+from souverix.v1 import (
+    artifact_pb2,
+    authority_pb2,
+    command_pb2,
+    domain_pb2,
+    job_pb2,
+    lifecycle_pb2,
+    node_pb2,
+    policy_pb2,
+    rollout_pb2,
+)
 from tests.simulation.rollouts.model import (
     CANARY,
     COMPONENTS,
@@ -37,9 +62,11 @@ from tests.simulation.rollouts.model import (
     MINUTE_MS,
     PILOT,
     ROOT,
+    WINDOW_MINUTES,
     Edit,
     Policy,
     component_spec,
+    find_service_stop,
     format_window,
     spec_of,
 )
@@ -52,6 +79,11 @@ if TYPE_CHECKING:
 AUTHOR, APPROVER = "user:author", "user:approver"
 
 SOAK_MS, TIMEOUT_MS = 200, 6_000
+
+#: Longer than a freeze.
+COMMAND_TTL = timedelta(hours=1)
+
+_STAGE_BY_STOP = {"quarantine": LifecycleStage.QUARANTINED, "maintenance": LifecycleStage.MAINTENANCE_UNSCHEDULED}
 
 #: How often a user tries a write, and the pause between two tries.
 TRIES, RETRY_MS = 5, 300
@@ -86,6 +118,7 @@ class Users:
         self.jobs: list[str] = []
         self.retried_jobs: set[str] = set()
         self.approval_domains: set[str] = set()
+        self._command_count = 0
 
     # Domains.
 
@@ -105,10 +138,11 @@ class Users:
         self._world.trace(f"nodes are grouped by {label or 'no label'}")
         self._submit(ROOT, write)
 
-    def freeze(self, domain: str, minutes: int) -> None:
-        """Freezes a domain for about `minutes`."""
+    def freeze(self, domain: str, minutes: int, *, start_minutes: int = 0) -> None:
+        """Declares a freeze that ends in about `minutes`, and begins at once or in `start_minutes`."""
+        start_time = timestamp(self._world.wall_ms + start_minutes * MINUTE_MS) if start_minutes else None
         end_time = timestamp(self._plan_restriction(f"{domain} is frozen", minutes))
-        freezes = [domain_pb2.ChangeFreeze(end_time=end_time, reason="holidays")]
+        freezes = [domain_pb2.ChangeFreeze(start_time=start_time, end_time=end_time, reason="holidays")]
         self._submit(domain, partial(_set_domain, domain=domain, freezes=freezes))
 
     def set_window(self, domain: str, minutes: int) -> None:
@@ -166,8 +200,7 @@ class Users:
                 )
                 self._world.trace(f"{action} {policy.name} {revision} in {domain}")
                 if action == "abort":
-                    self._rollouts.causes.note_rollback(policy.name, f"{domain}'s abort")
-                    self._rollouts.kept_changes.note_abort(policy.name)
+                    self._rollouts.note_abort(policy, revision, f"{domain}'s abort")
 
         self._submit(domain, write)
 
@@ -284,8 +317,7 @@ class Users:
                 if action == "approve":
                     self._rollouts.edits[policy][revision].is_approved = True
                 elif action == "abort":
-                    self._rollouts.causes.note_rollback(policy.name, "the abort")
-                    self._rollouts.kept_changes.note_abort(policy.name)
+                    self._rollouts.note_abort(policy, revision, "the abort")
 
         self._submit(policy.owner, write)
 
@@ -343,13 +375,13 @@ class Users:
 
     # Jobs.
 
-    def create_job(self, domain: str, job_strategy: rollout_pb2.RolloutStrategy) -> None:
-        """Creates a job that restarts a component on all nodes of a subtree."""
+    def create_job(self, domain: str, job_strategy: rollout_pb2.RolloutStrategy, *, tag: str = MANAGED) -> None:
+        """Creates a job that restarts a component on the nodes of a subtree."""
         subject = f"jobs/j{len(self.jobs)}"
         self.jobs.append(name := f"domains/{domain}/{subject}")
         self.strategies[name] = job_strategy
         spec = job_pb2.JobSpec(
-            action={"restart": {"component": JOB_COMPONENT}}, node_filter=f"tags:{MANAGED}", strategy=job_strategy
+            action={"restart": {"component": JOB_COMPONENT}}, node_filter=f"tags:{tag}", strategy=job_strategy
         )
 
         def write(context: WriteContext) -> None:
@@ -428,12 +460,55 @@ class Users:
 
     def set_node_window(self, node: Node, minutes: int) -> None:
         """Gives a node its own maintenance window, which opens in about `minutes`."""
-        window = format_window(self._plan_restriction(f"{node.name} awaits its window", minutes))
+        self._set_node_window(node, format_window(self._plan_restriction(f"{node.name} awaits its window", minutes)))
 
+    def close_node_window(self, node: Node, minutes: int) -> None:
+        """Gives a node its own maintenance window, which is open, and closes in about `minutes`."""
+        self._world.trace(f"the window of {node.name} closes in {minutes} minutes")
+        start_ms = (self._world.wall_ms // MINUTE_MS + minutes - WINDOW_MINUTES) * MINUTE_MS
+        self._set_node_window(node, format_window(start_ms))
+
+    def _set_node_window(self, node: Node, window: str) -> None:
         def write(context: WriteContext, domain: str) -> None:
             desired = DESIRED_STATE.read(context.proposal, domain, node.subject) or node_pb2.DesiredState()
             desired.constraints.maintenance_window = window
             context.write(domain, node.subject, DESIRED_STATE, desired)
+
+        self._submit_for(node, write)
+
+    def take_out_of_service(self, node: Node, stop: str) -> None:
+        """Puts a node into "quarantine" or "maintenance", unless it is out of service already."""
+
+        def write(context: WriteContext, domain: str) -> None:
+            if not find_service_stop(context.proposal, domain, node.subject):
+                self._world.trace(f"{node.name} enters {stop}")
+                context.write(domain, node.subject, LIFECYCLE, _build_lifecycle(_STAGE_BY_STOP[stop]))
+
+        self._submit_for(node, write)
+
+    def return_to_service(self, node: Node) -> None:
+        """Ends a node's quarantine or maintenance, if it has one."""
+
+        def write(context: WriteContext, domain: str) -> None:
+            if find_service_stop(context.proposal, domain, node.subject):
+                self._world.trace(f"{node.name} returns to service")
+                context.write(domain, node.subject, LIFECYCLE, _build_lifecycle(LifecycleStage.ACTIVE))
+
+        self._submit_for(node, write)
+
+    def restart(self, node: Node) -> None:
+        """Issues a command that restarts a component."""
+        self._command_count += 1
+        command_id = f"{self._command_count:032}"
+        request = command_pb2.IssueCommandRequest(action={"restart": {"component": JOB_COMPONENT}}, ttl=COMMAND_TTL)
+
+        def write(context: WriteContext, domain: str) -> None:
+            proposal, subject = context.proposal, get_command_subject(command_id)
+            if COMMAND.read(proposal, domain, subject) is None:
+                self._world.trace(f"{node.name} is to run command {command_id}")
+                targets, issuer = {domain: (node.name,)}, proposal.identity.controller
+                records = build_command_records(request, command_id, targets, issuer, proposal.wall_ms)
+                context.write(domain, subject, COMMAND, records[domain])
 
         self._submit_for(node, write)
 
@@ -511,6 +586,10 @@ def _set_domain(context: WriteContext, domain: str, **fields: Any) -> None:
     spec = DOMAIN_SPEC.read(context.proposal, domain, f"domains/{domain}") or domain_pb2.DomainSpec()
     spec.MergeFrom(domain_pb2.DomainSpec(**fields))
     context.write(domain, f"domains/{domain}", DOMAIN_SPEC, spec)
+
+
+def _build_lifecycle(stage: LifecycleStage) -> lifecycle_pb2.LifecycleState:
+    return lifecycle_pb2.LifecycleState(phase=stage.phase, state=stage.state, decided_by=AUTHOR)
 
 
 def _domain_of(proposal: Proposal, node: Node) -> str:

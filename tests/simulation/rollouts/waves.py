@@ -23,18 +23,19 @@ from federation.events.aspects import LINK_STATE
 from federation.state.name_collisions import is_hidden_by_collision
 from federation.state.state import FederationState
 from souverix.v1 import connectivity_pb2, rollout_pb2
-from tests.simulation.rollouts.checks import require
 from tests.simulation.rollouts.model import (
     VERSION,
     Policy,
     crosses_irreversible_reason,
     find_lead,
+    find_service_stop,
     find_wave,
     is_restricted,
     list_known_sites,
     values_of,
 )
 from tests.simulation.rollouts.nodes import Node
+from tests.simulation.world import require
 
 if TYPE_CHECKING:
     from tests.simulation.rollouts.harness import Rollouts
@@ -230,14 +231,16 @@ class _RevisionView:
         )
 
     def _needs_update(self, node: Node, assigned: AssignedNode) -> bool:
-        """Returns whether a node is connected, and the revision gives it something new to run, except by a rollback."""
+        """Returns whether a node is connected and in service, and the revision changes it, except by a rollback."""
         rollouts, name = self._rollouts, self.policy.name
         link = LINK_STATE.read(self.state, assigned.domain, node.subject)
         is_live = link is not None and link.mode == connectivity_pb2.CONNECTIVITY_MODE_LIVE
         if not (is_live and assigned.report.actual.components) or assigned.blocker:
             return False
+        if find_service_stop(self.state, assigned.domain, node.subject):
+            return False
         pinned = assigned.assignments.revision(name, assigned.pinned_revision(name))
-        if pinned is not None and pinned.is_aborted and self._rollout.is_stable:
+        if pinned is not None and rollouts.may_be_aborted(name, pinned.id) and self._rollout.is_stable:
             return False
         if pinned is not None and assigned.assignments.histories[name].is_ahead_of_target(pinned):
             return False

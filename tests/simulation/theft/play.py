@@ -40,7 +40,7 @@ from tests.simulation.run import quiesce
 from tests.simulation.simulated_log import SimulatedLog
 from tests.simulation.theft.attacks import POLICY, Thief
 from tests.simulation.theft.record import MOVED_NODE, THIEF, find_stolen_writes
-from tests.simulation.world import InvariantViolated, World
+from tests.simulation.world import InvariantViolated, World, count_examination
 
 #: The parent of each controller, and the number of the stolen one.
 THEFTS = (
@@ -361,5 +361,6 @@ class _Scenario:
         for key, path in paths.items():
             for controller in path:
                 versions = sorted(w.body().version for w in leader_of(controller).state.siblings(key))
+                count_examination("I42")
                 if versions != sorted(writer.name for writer in path):
                     raise InvariantViolated("I42", f"{controller.name} has the values {versions} of {key}")

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 from federation.events.codec import Write
 from federation.events.identifiers import Dot, Key, StreamId
-from tests.simulation.world import InvariantViolated
+from tests.simulation.world import InvariantViolated, count_examination
 
 #: The prefix of the thief's principals, which end in three digits.
 THIEF = "user:thief-"
@@ -71,8 +71,10 @@ class TheftObserver:
         if write.principal.startswith(THIEF):
             self._applied.add(write.principal)
             effect = f"{self._controller} applies {write.aspect} by {write.principal} in {stream}"
+            count_examination("I41")
             if stream.domain not in self._record.subtree:
                 raise InvariantViolated("I41", f"{effect}, outside the stolen subtree")
+            count_examination("I40")
             if write.principal in self._stored_late:
                 raise InvariantViolated("I40", f"{effect}, which arrived after the revocation")
         elif write.aspect == "stream_revoked":
