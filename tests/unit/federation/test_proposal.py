@@ -322,6 +322,24 @@ def test_write_dated_a_day_ahead_does_not_win_once_the_clock_is_corrected(
             assert state.winner(key) == later
 
 
+def test_write_dated_a_day_ahead_is_capped_if_the_parents_clock_is_corrected_first(region: MemoryController) -> None:
+    true_ms = region.now_ms
+    region.now_ms += DAY_MS
+    fast = region.write_policy("region-a", "fast")
+
+    # The HLC steps back with the parent's clock, so it does not step back again with the region's.
+    proposal = proposal_of(region, parent_ms=true_ms)
+    put(proposal, POLICY._replace(subject="policies/other"), policy())
+    built = proposal.build(bytes(16), "r1", 1)
+    region.state.apply(built.commit.offset, built.commit, built.prepared)
+    region.commits.append(built.commit)
+    region.now_ms = true_ms + 1_000
+    came_about(region, region.now_ms)
+
+    for state in (region.state, region.replayed()):
+        assert hlc_to_ms(state.effective_hlc(POLICY, fast)) <= true_ms + MAX_AHEAD_MS
+
+
 def test_timestamps_are_correct_after_a_clock_correction_and_a_restart(region: MemoryController) -> None:
     region.now_ms += DAY_MS
     region.write_policy("region-a", "fast")
