@@ -122,6 +122,10 @@ class Administrator:
 
         self._submit(fleet.by_name[fleet.victim.first_master], decide)
 
+    def revoke_certificate(self, zone: Controller) -> None:
+        """Revokes one of a zone's certificates at the victim."""
+        self._submit(self._fleet.victim, partial(self._revoke_certificate, zone=zone))
+
     def confirm(self, restored: dict[StreamId, Position]) -> None:
         """Confirms the victim's membership if it is in recovery mode, and excludes every zone that is trusted again.
 
