@@ -6,7 +6,7 @@ import pytest
 
 from controller.features.attention.checks.names import check_collision
 from controller.features.rollouts.next_record import read_tree_view
-from controller.features.rollouts.rollout import read_rollout
+from controller.features.rollouts.rollout import Rollout, read_rollout
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.state_view import NodePlacement, find_node_placement
 from federation.events.aspects import EXISTENCE, JOB, KEY_GRANT, NODE_SPEC, PLACEMENT
@@ -26,6 +26,7 @@ from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import event_pb2, records_pb2, sync_pb2
 from souverix.v1.child_limit_pb2 import ChildLimit
 from souverix.v1.job_pb2 import JobSpec
+from souverix.v1.rollout_pb2 import RolloutStrategy
 from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller
 from tests.unit.federation.session_wire import (
     connect_and_sync,
@@ -118,6 +119,25 @@ def test_losing_domain_detects_that_it_is_hidden_from_the_rollout_owner(
         rollout = read_rollout(region.state, DomainRollout("staging", ROOT, "jobs/r"))
         unseen.append(rollout and read_tree_view(region.state, rollout, ()).is_hidden_by_collision)
     assert unseen == [False, True]
+
+
+def test_a_rollout_does_not_wait_for_a_domain_that_is_hidden_from_its_master_of_record(
+    root: MemoryController, a: MemoryController, b: MemoryController
+) -> None:
+    rollout = Rollout(DomainRollout("b", ROOT, "policies/p"), RolloutStrategy(), "1", "1")
+    before = len(root.commits)
+    root.declare("staging", "b")
+    sync(b, root)
+    assert read_tree_view(b.state, rollout, ()).unreported_children == ["staging"]
+
+    root.set_back(before)
+    root.continue_after_incarnation("1")
+    declare_staging(a)
+    sync(a, root)
+    sync(b, root)
+
+    assert is_declined(b.state, "b", "staging")
+    assert not read_tree_view(b.state, rollout, ()).unreported_children
 
 
 def test_collision_outcome_survives_data_loss_at_the_ancestor(

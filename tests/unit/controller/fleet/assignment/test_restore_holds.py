@@ -14,6 +14,7 @@ from controller.fleet.assignment.restore_review import (
     release_explained_components,
 )
 from controller.fleet.assignment.stepping import StartResult
+from controller.fleet.configuration_drift import compute_configuration_hash
 from controller.fleet.dispatch.desired_state import DesiredStates
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
@@ -237,6 +238,25 @@ def test_a_held_component_takes_only_the_revision_that_it_runs() -> None:
     site.report(V3, was_delivered=True)
     site.edit(V2)
     assert site.step() is StartResult.TOOK_SLOT
+
+
+@pytest.mark.parametrize(("version", "result"), [("5.0", StartResult.PINNED), ("6.0", StartResult.NOTHING)])
+def test_a_held_component_takes_one_of_two_pins_only_if_both_lead_to_what_it_runs(
+    version: str, result: StartResult
+) -> None:
+    """The lost write declared only the configuration, so any version would end the hold."""
+    site = site_on_stable_revision()
+    restore(site)
+    actual = node_pb2.ActualState()
+    actual.CopyFrom(site.node.report.actual)
+    db = actual.components.add(name="db", version="5.0", configuration_was_declared=True)
+    db.config_hash = compute_configuration_hash(component_spec(port=1).configuration)
+    site.write_report(actual)
+    site.edit({"db": component_spec(port=1)}, "port")
+    site.edit({"db": component_spec(version)}, "version")
+
+    assert "db" in site.node.rendered.held
+    assert site.step("version") is result
 
 
 def test_an_open_step_from_the_backup_is_not_delivered() -> None:

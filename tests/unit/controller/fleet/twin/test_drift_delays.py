@@ -2,11 +2,12 @@
 
 import pytest
 
+from controller.fleet.assignment.report import compute_spec_digest
 from controller.fleet.state_view import timestamp
 from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, NODE_ASSIGNMENT
 from souverix.formatting import enum_field_name
 from souverix.v1 import drift_pb2
-from tests.support.builders.components import running_app
+from tests.support.builders.components import APP, app, running_app
 from tests.support.fakes.memory_controller import ROOT, MemoryController
 from tests.support.waits import list_delays
 from tests.unit.controller.fleet.twin.drift_steps import (
@@ -84,6 +85,25 @@ def test_a_freeze_is_the_reason_until_it_ends(tree: MemoryController) -> None:
     assert "election" in list_delays(compute_drift(tree))[0].message
     tree.now_ms += 1000
     assert delays(tree) == [("ROLLOUT", [VERSION])]
+
+
+def test_an_edit_that_returns_to_a_failed_version_is_drift_and_not_undelivered() -> None:
+    """The node does not repeat the failed update, so it never reports that it has received the edit."""
+    tree = tree_with_node()
+    write_record(tree, DOMAIN_SPEC, DOMAIN_SPEC.message(constraints={"min_battery_pct": 20}), f"domains/{ZONE}")
+    put_policy(tree, ROOT, target_version="1.0")
+    digest = compute_spec_digest(app("1.0")[APP])
+    components = running_app("1.0", applied_spec_digest=digest, version_was_declared=True)
+    write_report(tree, components=components)
+    put_policy(tree, ROOT, target_version="2.0")
+    assert drift_message(tree).state == drift_pb2.DRIFT_STATE_OUT_OF_DATE
+
+    put_policy(tree, ROOT, target_version="1.0")
+    components[0].updates.add(previous_version="1.0", version="2.0", state="UPDATE_STATE_ROLLED_BACK")
+    write_report(tree, components=components)
+    put_policy(tree, ROOT, target_version="2.0")
+
+    assert drift_message(tree).state == drift_pb2.DRIFT_STATE_DRIFTING
 
 
 def test_the_guard_explains_values_without_a_version(tree: MemoryController) -> None:
