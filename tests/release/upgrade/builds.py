@@ -96,7 +96,7 @@ BUGS = (
     # Drops the new field.
     Edit(POLICY_API, _WRITE_METHOD, "        if subject.endswith('owned'): request.spec.ClearField('owner')\n"),
     # Overlooks a lagging controller.
-    Edit("controller/fleet/skew_admission.py", "and not is_revoked(state, controller)", f" and related != {SITE!r}"),
+    Edit("controller/fleet/skew_admission.py", "if has_active_controller(state, related)", f" and related != {SITE!r}"),
     # Computes different digests for the same state.
     Edit("federation/state/digests.py", "self.winner_sums.get(aspect, 0)", " + 1"),
     # Cannot read the audit position that the previous release has stored.
