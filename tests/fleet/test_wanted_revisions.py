@@ -53,6 +53,25 @@ def test_a_new_node_does_not_install_a_revision_that_is_being_undone(sites: Site
     assert "2.0" not in new.versions
 
 
+def test_an_abort_does_not_bring_back_a_revision_that_was_being_undone(sites: Sites) -> None:
+    lab, undone, busy = (sites.add_node(name) for name in ("lab", "n1", "n2"))
+    strategy = LAB_FIRST | {"maxUnavailable": 2}
+    sites.start(strategy)
+    sites.push("2.0", strategy)
+    sites.wait_until(lambda: busy.version == "2.0" and sites.get_state() == "COMPLETED", step_s=10)
+    busy.has_calls = True  # Keeps the undo from becoming stable.
+    sites.ctl("rollout undo global/sip --yes --reason '2.0 corrupts call records'")
+    sites.wait_until(lambda: undone.version == "1.0")
+    sites.wait(40)
+    sites.ctl("set policy global/sip --version sip=3.0 --soak-time 120s --yes")
+    sites.wait_until(lambda: lab.version == "3.0" and lab.is_up)
+
+    sites.ctl("rollout abort global/sip")
+    sites.wait(300)
+
+    assert (lab.versions, undone.versions) == (["2.0", "1.0", "3.0", "1.0"], ["2.0", "1.0"])
+
+
 def test_a_node_that_joins_a_site_with_an_older_policy_is_not_downgraded(sites: Sites) -> None:
     root, island = sites.fleet.root, sites.fleet.add_air_gapped_controller("island")
     node = sites.add_node("n1", sites.fleet.add_controller("zone"))

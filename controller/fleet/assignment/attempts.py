@@ -23,8 +23,9 @@ from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.assignment.evidence import is_applying, is_down
 from controller.fleet.assignment.report import LatestReport, compute_spec_digest, matches
 from controller.fleet.assignment.unstaged import list_other_specs
+from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.revisions.brakes import Brake
-from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, LINK_STATE
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Key
 from souverix.v1 import node_pb2
@@ -103,9 +104,11 @@ def _is_failure_of(node: AssignedNode, name: str, update: node_pb2.ComponentUpda
     """Returns whether an update has failed since the brake's start, and was not caused by an override."""
     view, failure_ms = node.state_view, update.update_time.ToMilliseconds()
     if (report := view.winner(Key(node.domain, node.subject, ACTUAL_STATE))) is not None:
-        offset_ms = hlc_to_ms(report.hlc) - report.body().report_time.ToMilliseconds()
-        # A delayed report looks like a clock that is behind, and must not revive a failure from before a retry.
-        failure_ms += min(offset_ms, 0) if brake.follows_retry else offset_ms
+        receipt_ms, link = hlc_to_ms(report.hlc), LINK_STATE.read(view, node.domain, node.subject)
+        offset_ms = receipt_ms - report.body().report_time.ToMilliseconds()
+        # A replayed report looks like a clock that is behind, and must not revive a failure from before a retry.
+        is_live = link is not None and link.mode == Mode.LIVE and link.since.ToMilliseconds() < receipt_ms
+        failure_ms += offset_ms if is_live or not brake.follows_retry else min(offset_ms, 0)
     if name in node.declaration.override.components:
         override = view.winner(Key(node.domain, node.subject, DESIRED_STATE))
         if override is not None and hlc_to_ms(override.hlc) > brake.start_ms:

@@ -15,6 +15,7 @@ record then remembers.
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
+from controller.fleet.assignment.rules import choose_first_revision
 from controller.fleet.desired.effective import NodeDeclaration
 from controller.fleet.revisions.decisions import RolloutId
 from controller.fleet.revisions.history import PolicyHistory
@@ -139,7 +140,7 @@ def find_rollout_holds(
 
 def find_rollback_holds(history: PolicyHistory, edits: Iterable[HeldEdit]) -> set[BacklogHold]:
     """Returns the holds of the revision to which a policy rolls back. `edits` are the domain's held edits."""
-    target = (history.name, history.stable.id) if history.stable else None
+    target = (history.name, revision.id) if (revision := choose_first_revision(history)) else None
     return {hold for edit in edits if (edit.policy, edit.pin) == target for hold in edit.holds}
 
 

@@ -49,13 +49,13 @@ def choose_first_revision(history: PolicyHistory) -> Revision | None:
 def choose_rollback(history: PolicyHistory, aborted: Revision, previous_id: str) -> str:
     """Returns the ID of the revision for a node whose pinned revision was aborted, or an empty string for none.
 
-    This is the stable revision. The abort of a merge must not undo a side's change as well, so the node then returns to
-    the revision that it ran before, `previous_id`, if that one is ahead of the stable revision.
+    This is the stable revision, or its undo. The abort of a merge must not undo a side's change as well, so the node
+    then returns to the revision that it ran before, `previous_id`, if that one is ahead of the stable revision.
     """
     previous = history.find(previous_id) if aborted.branches else None
     if previous and previous.is_approved and not previous.is_aborted and history.is_ahead(previous, history.stable):
         return previous.id
-    return id_or_empty(history.stable)
+    return id_or_empty(choose_first_revision(history))
 
 
 def id_or_empty(revision: Revision | None) -> str:

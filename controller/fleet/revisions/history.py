@@ -277,7 +277,7 @@ class PolicyHistory:
         new_contents = {content for other, content in newer if not (other.is_undo or other.is_retry)}
         new_contents.difference_update(self._contents[position:])
         undos = {content for other, content in newer if other.is_undo} - new_contents
-        # An abort returns all nodes to the target, whatever came between the two.
+        # An abort returns all nodes to the target, unless an undo of it was still going on.
         is_restored = self.target is not self.offered and self.target is self.revisions[position]
         for other, content in newer:
             if other.is_aborted or other.is_loser or other.is_sidelined or other.id in revision.concurrent_ids:
@@ -285,7 +285,7 @@ class PolicyHistory:
             if not other.is_approved:
                 if other is self.latest and content != own and content in undos:
                     return other
-            elif content == own or is_restored:
+            elif content == own or (is_restored and other.decisions.is_paused):
                 return None
             elif content in undos or content in reverts:
                 return other
@@ -295,9 +295,11 @@ class PolicyHistory:
         """Returns whether a node keeps `revision` instead of returning to the target.
 
         That is so if the node received it before its domain became part of a site, or before a merge that was aborted.
+        It is also so after any abort if the target was being undone.
         """
-        is_merge_aborted = self.offered is not None and self.offered.is_aborted and bool(self.offered.branches)
-        if revision.is_aborted or not (self.withheld or is_merge_aborted):
+        aborted = self.offered if self.offered and self.offered.is_aborted else None
+        keeps_pins = aborted and (aborted.branches or (self.target and self.find_undo(self.target)))
+        if revision.is_aborted or not (self.withheld or keeps_pins):
             return False
         return self.is_ahead(revision, self.target)
 

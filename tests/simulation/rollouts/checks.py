@@ -255,7 +255,9 @@ class Checks:
         last, step = (find_step(record.record, name) or Step() for record in (old, new))
         if step.id != last.id:
             self._check_soak_kept(last, step)
-        if self._rollouts.may_be_aborted(name, old.pinned_revision(name)) and revision.is_stable:
+        stable = new.assignments.histories[name].stable
+        is_rollback_target = revision.is_stable or (stable is not None and self.undoes(policy, revision.id, stable.id))
+        if self._rollouts.may_be_aborted(name, old.pinned_revision(name)) and is_rollback_target:
             return
         described = f"{node.name} gets {name} {revision.id}"
         require(not revision.is_paused, "I29", f"{described}, which is paused")
@@ -406,7 +408,7 @@ class Checks:
         pins = rollouts.pins(assignments.read_node(node.subject))
         for policy, revision in list(stable.items()):
             edits = rollouts.edits[policy]
-            undos = [name for name in edits if self._undoes(policy, name, revision)]
+            undos = [name for name in edits if self.undoes(policy, name, revision)]
             if (pin := pins.get(policy)) in undos:
                 stable[policy] = pin
             elif pin is None and any(not declaration.is_selected(policy, edits[name].spec) for name in undos):
@@ -414,7 +416,7 @@ class Checks:
         assigned, expected = (declaration.merge(rollouts.specs(revisions)) for revisions in (pins, stable))
         require(assigned == expected, "I34", f"the new node {node.name} gets {assigned}, not {expected}")
 
-    def _undoes(self, policy: Policy, revision: str, stable: str) -> bool:
+    def undoes(self, policy: Policy, revision: str, stable: str) -> bool:
         """Returns whether an approved revision restores content from before `stable`, or repeats an undo."""
         edits, generation = self._rollouts.edits[policy], parse_generation(stable)
         if not (edits[revision].may_run and parse_generation(revision) > generation):

@@ -133,7 +133,7 @@ class RolloutCounts:
                 assigned = twin.declaration.merge(rollouts.specs(twin.pins))
                 has_drifted = not all(node.components[n].runs(e) for n, e in assigned.items())
                 return node.has_failed or (has_drifted and rollouts.may_have_lost_writes)
-            case "unchanged" if self._keeps_side_of_aborted_merge(twin):
+            case "unchanged" if self._keeps_side_of_aborted_merge(twin) or self._keeps_undo(twin):
                 return True
             case "unchanged" | "unapplied":
                 return holds_target and self._runs_target(twin) == (state == "unchanged")
@@ -149,6 +149,15 @@ class RolloutCounts:
         merge, pinned = edits.get(self._status.revision), edits.get(twin.pins.get(self._policy, ""))
         is_aborted = self._status.state == rollout_pb2.ROLLOUT_STATE_ABORTED
         return bool(is_aborted and merge and merge.parents and pinned and pinned.writes < merge.writes)
+
+    def _keeps_undo(self, twin: Twin) -> bool:
+        """Returns whether a node has a revision from after the undo of the revision to which an abort would return."""
+        status, pinned = self._status, twin.pins.get(self._policy, "")
+        if status.state != rollout_pb2.ROLLOUT_STATE_ABORTED or not (pinned and status.target_revision):
+            return False
+        edits, undoes = self._rollouts.edits[self._policy], self._rollouts.checks.undoes
+        is_undone = any(undoes(self._policy, revision, status.target_revision) for revision in edits)
+        return is_undone and edits[pinned].time_ms > edits[status.target_revision].time_ms
 
     def _runs_target(self, twin: Twin) -> bool:
         """Returns whether a node runs the assigned values of the target's components."""

@@ -4,8 +4,10 @@ import pytest
 
 from controller.fleet.assignment.attempts import EarlierHealth, has_failed_widely, iter_attempts
 from controller.fleet.assignment.report import LatestReport
+from controller.fleet.revisions.brakes import draft_brake
 from controller.fleet.state_view import timestamp
-from souverix.v1 import node_pb2
+from federation.events.aspects import LINK_STATE
+from souverix.v1 import connectivity_pb2, node_pb2
 from tests.unit.controller.fleet.assignment.assigned_node import (
     DOWN,
     NODE,
@@ -88,6 +90,26 @@ def test_only_a_failure_since_the_revision_counts(
 ) -> None:
     site.root.now_ms += 60_000
     report_update(site, "STUCK", age_ms=age_ms, clock_ahead_ms=clock_ahead_ms)
+
+    assert [attempt.has_failed for attempt in iter_attempts(site.node, ())] == expected
+
+
+@pytest.mark.parametrize(("is_replayed", "expected"), [(False, [True]), (True, [])])
+def test_after_a_retry_only_a_replayed_report_can_be_old(
+    site: AssignmentHarness, is_replayed: bool, expected: list[bool]
+) -> None:
+    """The report is dated an hour ago, because the node's clock is behind, or because the node was offline."""
+    key, record = draft_brake(site.node.assignments.brakes[site.history().name], "it fails", "controller:global", 0)
+    site.submit(lambda proposal: proposal.write(*key, record, principal="controller:global"))
+    site.control("RETRY")
+    site.connect("DISCONNECTED" if is_replayed else "LIVE")
+    site.root.now_ms += 60_000
+    report_update(site, "STUCK", clock_ahead_ms=-HOUR_MS)
+    if is_replayed:
+        site.root.now_ms += 1_000
+        site.write(
+            LINK_STATE, connectivity_pb2.LinkState(mode="CONNECTIVITY_MODE_LIVE", since=timestamp(site.root.now_ms))
+        )
 
     assert [attempt.has_failed for attempt in iter_attempts(site.node, ())] == expected
 

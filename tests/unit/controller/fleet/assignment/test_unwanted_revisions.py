@@ -32,6 +32,8 @@ def site_after(*releases: Components, **fields: object) -> AssignmentHarness:
         (["UNDO", "RETRY"], V1),
         (["UNDO", "ABORT", "RETRY"], V1),
         (["UNDO", V3], V1),
+        (["UNDO", V3, "ABORT"], V1),
+        (["UNDO", "PAUSE", V3, "ABORT"], V2),
         (["UNDO", "ABORT"], V2),
         (["UNDO", "UNDO"], V2),
         ([V3, "UNDO"], V2),
