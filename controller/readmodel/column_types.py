@@ -45,6 +45,8 @@ class FieldType(enum.Enum):
     TEXT = "a string"
     VERSION = "a version"
     ENUM = "an enum"
+    #: Stored as a bitmask, with one bit for each enum number.
+    ENUM_SET = "a set of enum values"
     HASHED = "an exact-match string"
     NUMBER = "a number"
     FLAG = "a boolean"

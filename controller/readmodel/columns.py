@@ -142,8 +142,8 @@ class NodeColumns:
         #: Given rows and a time in ms, counts each node's pending rollouts. None if unavailable, as in historical
         #: views.
         self.pending_rollouts: Callable[[npt.NDArray[np.int64], int], Column] | None = None
-        #: Given a row and a time in ms, returns the rollouts that have yet to start on the node. None if unavailable.
-        self.find_turns: Callable[[int, int], Turns] | None = None
+        #: Given rows and a time in ms, returns the rollouts that have yet to start on each node. None if unavailable.
+        self.find_turns: Callable[[npt.NDArray[np.int64], int], list[Turns]] | None = None
         self.ids = IdIndex()
         self.values: dict[str, Interner[Any]] = {
             column_name: Interner(default) for column_name, default in INTERNED_COLUMNS.items()

@@ -31,6 +31,7 @@ from controller.fleet.assignment.rules import choose_first_revision, id_or_empty
 from controller.fleet.assignment.states import BROKEN_PHASES
 from controller.fleet.desired.change_rules import can_delay_changes, get_inherited_constraints
 from controller.fleet.drift_waivers import COMPONENTS_FIELD, MEASURED_FIELD, POLICY_FIELD
+from controller.fleet.gate.pending_changes import has_declared_changes
 from controller.fleet.revisions.history import PolicyHistory, histories_on_path
 from controller.fleet.state_view import Bodies, exists
 from controller.fleet.supply.config_files import describe_file_drift, get_node_labels
@@ -92,6 +93,8 @@ class DriftComparison(NamedTuple):
     policy_statuses: bytes = b""
     #: True if the version guard is withholding a component that is not held.
     is_guarded: bool = False
+    #: The result of `has_declared_changes`.
+    has_declared_changes: bool = False
     #: The effective constraints, serialized.
     constraints: bytes = b""
     governing_policy: str = ""
@@ -231,6 +234,7 @@ def summarize_drift(drift: NodeDrift) -> DriftComparison:
         drift.target_versions,
         serialize_policy_statuses(drift.node),
         len(drift.guarded) > len(drift.held),
+        has_declared_changes(drift.node),
         drift.node.desired.desired.constraints.SerializeToString(deterministic=True),
         drift.policy.policy,
         tuple(sorted(policy.name for policy in drift.node.desired.policies)),

@@ -13,6 +13,9 @@ from controller.readmodel.column_types import Field, FieldType
 from controller.readmodel.node_summary import BACKLOG, COLUMNS
 from controller.readmodel.snapshot import CURRENT_PREFIX, NO_COMPLIANCE_SCORE, NOT_COUNTED
 
+#: The reasons in `Node.waits`. The read model cannot store them, so the caller fills in `Snapshot.wait_reasons`.
+WAITING: Final = Field("waits.reason", "waiting", compared_as=FieldType.ENUM_SET, column="wait_reasons")
+
 #: Fields that are not in `NodeSummary`: the node ID and the values that `Snapshot` computes.
 _COMPUTED: Final = (
     Field("trust.trust_score", "trust", column="trust", empty=NO_SCORE),
@@ -29,6 +32,7 @@ _COMPUTED: Final = (
     Field("unknown", compared_as=FieldType.FLAG, column="unknown"),
     Field("urgency", compared_as=FieldType.NUMBER, column="urgency"),
     Field("search", compared_as=FieldType.SEARCH),
+    WAITING,
 )
 
 _STORED: Final = tuple(

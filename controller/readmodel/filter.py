@@ -6,7 +6,7 @@ comparison except `!=`, which is always the negation of `=`.
 
 import functools
 import operator
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -16,7 +16,7 @@ import numpy.typing as npt
 from controller.fleet.state_view import committed_state
 from controller.readmodel.column_types import NEVER, Field, FieldType
 from controller.readmodel.columns import INTERNED_COLUMNS, CachedPredicate, Rows
-from controller.readmodel.fields import BY_NAME, FIELD_NAMES, resolve_field
+from controller.readmodel.fields import BY_NAME, FIELD_NAMES, WAITING, resolve_field
 from controller.readmodel.filter_syntax import (
     ORDERINGS,
     Comparison,
@@ -148,6 +148,16 @@ def _build_value_error(comparison: Comparison, expected: str) -> InvalidWrite:
 
 
 def _compile_enum(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
+    return _compare_column(field.column, comparator, _parse_enum(field, comparison))
+
+
+def _compile_enum_set(field: Field, _: str, comparison: Comparison, __: str) -> Filter:
+    _require_operator(comparison, field.type, *_EQUALITIES)
+    bit = 1 << _parse_enum(field, comparison)
+    return lambda snapshot, rows: (snapshot.column(field.column, rows) & bit).astype(np.bool_)
+
+
+def _parse_enum(field: Field, comparison: Comparison) -> int:
     names = {value.name: value.number for value in field.descriptor.enum_type.values}
     prefix = enum_prefix(field.descriptor.enum_type)
     word = comparison.value.upper()
@@ -155,7 +165,7 @@ def _compile_enum(field: Field, _: str, comparison: Comparison, comparator: str)
     if number is None:
         valid_names = ", ".join(name.removeprefix(prefix) for name in names)
         raise _build_value_error(comparison, f"one of {valid_names}")
-    return _compare_column(field.column, comparator, number)
+    return int(number)
 
 
 def _compile_hashed(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
@@ -379,6 +389,7 @@ _COMPILERS: dict[FieldType, Callable[[Field, str, Comparison, str], Filter]] = {
     FieldType.TEXT: _compile_text,
     FieldType.VERSION: _compile_version,
     FieldType.ENUM: _compile_enum,
+    FieldType.ENUM_SET: _compile_enum_set,
     FieldType.HASHED: _compile_hashed,
     FieldType.NUMBER: _compile_number,
     FieldType.FLAG: _compile_flag,
@@ -394,18 +405,48 @@ _COMPILERS: dict[FieldType, Callable[[Field, str, Comparison, str], Filter]] = {
 #: distinct interned value.
 FILTER_CACHE_SIZE = 128
 
+WAITING_UNSUPPORTED = (
+    "`waiting` can be used only to list or count nodes as they are now, and not in a watch, a point-in-time query, "
+    "another query or the selection of a change's targets"
+)
+
 
 @functools.lru_cache(FILTER_CACHE_SIZE)
-def compile_filter(text: str, *, for_change: bool = False) -> Filter:
+def compile_filter(text: str, *, for_change: bool = False, has_waits: bool = False) -> Filter:
     """Compiles a filter expression.
 
     Set `for_change` if the filter selects nodes to modify. `phase` then refers to the recorded phase, and statuses to
     the last report, so that nodes do not drop out of a rollout while they are updating or offline.
 
+    Set `has_waits` if the caller fills in `Snapshot.wait_reasons`. Otherwise, the field `waiting` is invalid.
+
     Raises:
         InvalidWrite: If the filter is invalid. The message includes the position of the error.
     """
-    return _compile_expression(parse_filter(text), for_change)
+    expression = parse_filter(text)
+    if not has_waits and (comparison := next(filter(_is_about_waits, _iter_comparisons(expression)), None)):
+        raise filter_error(comparison.position, WAITING_UNSUPPORTED)
+    return _compile_expression(expression, for_change)
+
+
+@functools.lru_cache(FILTER_CACHE_SIZE)
+def compile_possible_matches(text: str) -> Filter:
+    """Compiles a filter that selects the nodes that may match `text`, whatever they wait for. Raises `InvalidWrite`."""
+
+    def assume(expression: Expression, is_true: bool) -> Filter:
+        match expression:
+            case Comparison() if _is_about_waits(expression):
+                return all_of(()) if is_true else none_of(all_of(()))
+            case Comparison():
+                return compile_comparison(expression)
+            case Negation(of):
+                return none_of(assume(of, not is_true))
+            case Conjunction(parts):
+                return all_of([assume(part, is_true) for part in parts])
+            case Disjunction(parts):
+                return any_of([assume(part, is_true) for part in parts])
+
+    return assume(parse_filter(text), is_true=True) if text else all_of(())
 
 
 def build_rollout_filter(text: str, owner: str) -> Filter:
@@ -434,16 +475,26 @@ def build_rollout_filter(text: str, owner: str) -> Filter:
 
 def reads_inventory(text: str) -> bool:
     """Returns whether a filter references an inventory field. Raises `InvalidWrite` on a syntax error."""
+    comparisons = _iter_comparisons(parse_filter(text)) if text else ()
+    fields = filter(None, (resolve_field(comparison.path) for comparison in comparisons))
+    return any(field.path.startswith("inventory.") for field, _ in fields)
 
-    def reads(expression: Expression) -> bool:
-        if isinstance(expression, Comparison):
-            resolved_field = resolve_field(expression.path)
-            return resolved_field is not None and resolved_field[0].path.startswith("inventory.")
-        if isinstance(expression, Negation):
-            return reads(expression.operand)
-        return any(map(reads, expression.parts))
 
-    return bool(text) and reads(parse_filter(text))
+def reads_waits(text: str) -> bool:
+    """Returns whether a filter references the field `waiting`. Raises `InvalidWrite` on a syntax error."""
+    return bool(text) and any(map(_is_about_waits, _iter_comparisons(parse_filter(text))))
+
+
+def _is_about_waits(comparison: Comparison) -> bool:
+    return BY_NAME.get(".".join(comparison.path)) is WAITING
+
+
+def _iter_comparisons(expression: Expression) -> Iterator[Comparison]:
+    if isinstance(expression, Comparison):
+        yield expression
+    else:
+        for part in [expression.operand] if isinstance(expression, Negation) else expression.parts:
+            yield from _iter_comparisons(part)
 
 
 def _compile_expression(expression: Expression, for_change: bool) -> Filter:

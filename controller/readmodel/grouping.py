@@ -12,7 +12,7 @@ import numpy.typing as npt
 from controller.fleet.connectivity.spectrum import Mode
 from controller.readmodel.column_types import FieldType
 from controller.readmodel.columns import Interner
-from controller.readmodel.fields import resolve_field
+from controller.readmodel.fields import WAITING, resolve_field
 from controller.readmodel.filter import Mask
 from controller.readmodel.filter_syntax import Comparison, parse_filter
 from controller.readmodel.snapshot import Snapshot
@@ -25,7 +25,8 @@ from souverix.v1 import drift_pb2
 VALUES_PER_SLICE = 1_000
 
 #: Field types that support grouping. Other types, such as timestamps, would produce one group per node.
-_GROUPABLE_TYPES = (FieldType.TEXT, FieldType.VERSION, FieldType.ENUM, FieldType.FLAG, FieldType.TAGS, FieldType.LABELS)
+_SET_TYPES = (FieldType.TAGS, FieldType.ENUM_SET)
+_GROUPABLE_TYPES = (FieldType.TEXT, FieldType.VERSION, FieldType.ENUM, FieldType.FLAG, FieldType.LABELS, *_SET_TYPES)
 
 #: Values that need no quotes in a filter, and characters that need a backslash within quotes.
 _PLAIN = re.compile(r"[\w.-]+", re.ASCII)
@@ -71,17 +72,21 @@ class Grouping:
         ):
             raise InvalidField(
                 "group_by",
-                f"cannot group by {name[:80]!r}; use a string, version, boolean or enum field, tags, "
+                f"cannot group by {name[:80]!r}; use a string, version, boolean or enum field, tags, waiting, "
                 "or a label such as labels.site",
             )
         self._name = name.strip()
         self._field, self._label = resolved
+        #: Whether the caller must fill in `Snapshot.wait_reasons`.
+        self.reads_waits = self._field is WAITING
 
     async def count_groups(self, snapshot: Snapshot, mask: Mask, limit: int) -> GroupingResult:
         """Counts the nodes that `mask` selects. Returns at most `limit` groups, the largest first."""
         rows = np.flatnonzero(mask)
         codes = snapshot.column(self._field.column, rows).astype(np.int64)
         interners = dict(snapshot.columns.values)  # The column can be renumbered between slices.
+        if self._field.type is FieldType.ENUM_SET:
+            codes, interners[self._field.column] = _intern_enum_sets(codes, self._field.descriptor.enum_type)
         is_counted = (
             np.ones(len(rows), np.bool_),
             snapshot.column("drift_state", rows) == drift_pb2.DRIFT_STATE_DRIFTING,
@@ -112,7 +117,7 @@ class Grouping:
         )
 
     def _decode(self, interners: Mapping[str, Interner[Any]], code: int) -> tuple[str | None, ...]:
-        """Returns the group values for a column code, with None for an unset value. Only tags yield multiple values."""
+        """Returns the group values for a column code, with None for an unset value. Only sets yield multiple values."""
         field = self._field
         if field.type is FieldType.FLAG:
             return ("true" if code else "false",)
@@ -120,7 +125,7 @@ class Grouping:
             is_known = code and code in field.descriptor.enum_type.values_by_number
             return (enum_name(field.descriptor.enum_type, code) if is_known else None,)
         value: Any = field.extract_value(interners[field.column].values[code])
-        if field.type is FieldType.TAGS:
+        if field.type in _SET_TYPES:
             return value or (None,)
         if field.type is FieldType.LABELS:
             return (next((text for name, text in value if name == self._label), None),)
@@ -132,8 +137,21 @@ class Grouping:
             return f"NOT {self._name}:*"
         if not _PLAIN.fullmatch(value):
             value = '"' + _SPECIAL.sub(r"\\\g<0>", value) + '"'
-        operator = ":" if self._field.type is FieldType.TAGS else " = "
+        operator = ":" if self._field.type in _SET_TYPES else " = "
         return f"{self._name}{operator}{value}"
+
+
+def _intern_enum_sets(
+    bitmasks: npt.NDArray[np.int64], enum: Any
+) -> tuple[npt.NDArray[np.int64], Interner[tuple[str, ...]]]:
+    """Converts bitmasks, which are too large to be indexes, to codes that stand for tuples of names."""
+    interner = Interner[tuple[str, ...]](())
+    distinct_bitmasks, indexes = np.unique(bitmasks, return_inverse=True)
+    codes = [
+        interner.code(tuple(enum_name(enum, number) for number in enum.values_by_number if bitmask >> number & 1))
+        for bitmask in distinct_bitmasks.tolist()
+    ]
+    return np.array(codes, np.int64)[indexes], interner
 
 
 def _sum_by_index(indexes: npt.NDArray[np.int64], counts: Iterable[npt.NDArray[Any]]) -> npt.NDArray[np.int64]:

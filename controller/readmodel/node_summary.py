@@ -155,6 +155,7 @@ class NodeSummary(NamedTuple):
     ] = ()
     policy_statuses: bytes = b""
     is_guarded: bool = False
+    has_declared_changes: bool = False
     constraints: bytes = b""
     governing_policy: Annotated[str, Field("governing_policy", "policy", compared_as=FieldType.TEXT)] = ""
     policy_names: Annotated[tuple[str, ...], Field("policy_names", compared_as=FieldType.TAGS)] = ()

@@ -31,7 +31,7 @@ SCAN_BATCH_SIZE: Final = 65_536
 #: A row's sort values, followed by its ID.
 Cursor = list[Any]
 
-_UNSORTABLE_TYPES: Final = (FieldType.TAGS, FieldType.LABELS, FieldType.HASHED, FieldType.SEARCH)
+_UNSORTABLE_TYPES: Final = (FieldType.TAGS, FieldType.LABELS, FieldType.HASHED, FieldType.SEARCH, FieldType.ENUM_SET)
 
 _Mask = npt.NDArray[np.bool_]
 _Rows = npt.NDArray[np.int64]
@@ -60,7 +60,7 @@ def parse_order(text: str) -> tuple[OrderField, ...]:
         if field is None or field.type in _UNSORTABLE_TYPES:
             raise InvalidWrite(
                 f"order_by: {words[0][:80]!r} is not a sortable field; use any of the following "
-                f"except tags, labels, search, hardware.serial and reported_serial: {FIELD_NAMES}",
+                f"except tags, labels, search, waiting, hardware.serial and reported_serial: {FIELD_NAMES}",
                 field="order_by",
             )
         if field.column in ("synced_ms", "stale_ms"):

@@ -96,6 +96,8 @@ class Snapshot:
             return np.asarray(sum(self.column(kind, rows).astype(np.int32) for kind in UPDATES))
         if name == "pending_rollouts":
             return self._all_pending if rows is ALL_ROWS else self._find_pending_rollouts(rows)
+        if name == "wait_reasons":
+            return self.wait_reasons[rows]
         if name == "synced_ms":
             synced_ms: Column = np.minimum(self._unchanged_until_ms(rows), self.now_ms)
             return synced_ms
@@ -120,6 +122,11 @@ class Snapshot:
         `controller/fleet/trust_score.py`).
         """
         return compute_trust_concerns(self.columns, rows, self._unchanged_until_ms(rows), self.now_ms)
+
+    @cached_property
+    def wait_reasons(self) -> npt.NDArray[np.int64]:
+        """Each node's bitmask of reasons to wait. It is zero until the caller has stored the gate's answer in it."""
+        return np.zeros(len(self.columns), np.int64)
 
     @cached_property
     def _all_scores(self) -> Column:

@@ -76,7 +76,7 @@ MAX_LISTED_DOMAINS = 5
 
 #: Node fields that are computed from policies. A read of only other fields is unaffected by stale policies.
 POLICY_DERIVED_FIELDS: Final = frozenset(
-    {"*", "drift", "effective_desired_state", "governing_policy", "pending_updates", "supply_chain"}
+    {"*", "drift", "effective_desired_state", "governing_policy", "pending_updates", "supply_chain", "waits"}
     | {"trust.trust_score", "trust.reasons", "trust.key_storage", "trust.steps"}
 )
 

@@ -27,7 +27,7 @@ import heapq
 import re
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import groupby
+from itertools import groupby, islice
 from typing import Final, NamedTuple, Protocol
 
 from federation.events.aspects import COMMAND, COMMAND_CANCEL
@@ -259,6 +259,18 @@ class CommandTable:
     def list_unfinished(self, domain: str) -> list[str]:
         """Returns the subjects of a domain's commands that may have an unfinished delivery, or have yet to arrive."""
         return sorted(self._load_balances(domain))
+
+    def list_unfinished_for(self, domain: str, node: str) -> list[str]:
+        """Like `list_unfinished`, but may omit the commands that do not target `node`.
+
+        The cost is that of the shorter list: the node's commands of all time, or the domain's unfinished commands.
+        """
+        if not (balances := self._load_balances(domain)):
+            return []
+        positions = list(islice(self._iter_names(f"targeted {domain} {node}"), len(balances) + 1))
+        if len(positions) > len(balances):
+            return sorted(balances)
+        return sorted(balances.keys() & {COMMAND_PREFIX + position.partition("/")[2] for position in positions})
 
     def iter_unsuccessful(self, domain: str, since_ms: int) -> Iterator[str]:
         """Yields the subjects of a domain's deliveries that have ever had one of `UNSUCCESSFUL_STATES`.

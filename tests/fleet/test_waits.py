@@ -175,3 +175,17 @@ def test_the_remedy_for_a_freeze_lifts_it_only_in_the_nodes_domain(sites: Sites)
 
     sites.wait_until(lambda: node.version == "2.0", timeout_s=120)
     assert not bystander.versions
+
+
+def test_get_nodes_shows_filters_and_counts_the_reasons(sites: Sites) -> None:
+    sites.add_node("n1")
+    sites.add_node("n2")
+    take_partner_out_of_service(sites)
+    sites.ctl("set domain global --freeze '2020-01-01/2099-01-01 audit' --yes")
+    sites.push("2.0", None)
+    sites.wait(10)
+
+    assert re.search(r"WAITING\nn1 .* FREEZE\nn2 .* MAINTENANCE,FREEZE\n", sites.ctl("get nodes -o wide").out)
+    assert re.search(r"WAITING\nn2 .* MAINTENANCE,FREEZE\n", sites.ctl("get nodes --filter waiting:MAINTENANCE").out)
+    assert re.search(r"FREEZE +2 .*\nMAINTENANCE +1 ", sites.ctl("get nodes --count-by waiting").out)
+    assert "WAITING" not in sites.ctl("get nodes").out + sites.ctl("get nodes -o wide --as-of 1s").out

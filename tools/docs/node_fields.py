@@ -20,8 +20,9 @@ def page() -> str:
 
 
 def _values(field: Field) -> str:
-    if field.type is FieldType.ENUM:
+    if field.type in (FieldType.ENUM, FieldType.ENUM_SET):
         enum = field.descriptor.enum_type
-        return "one of " + ", ".join(enum_name(enum, value.number) for value in enum.values[1:])
+        quantifier = "one of " if field.type is FieldType.ENUM else "any number of "
+        return quantifier + ", ".join(enum_name(enum, value.number) for value in enum.values[1:])
     unset = "" if field.unset_as is None else f"; treated as {field.unset_as} if unset"
     return f"{field.type.value}{unset}"

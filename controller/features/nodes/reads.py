@@ -5,7 +5,7 @@ See `writes`, `batches` and `lifecycle` for node writes, and `history` for a nod
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, cached_property
 from itertools import chain, compress
@@ -20,6 +20,7 @@ from controller.features.nodes.aged_nodes import ROWS_PER_SLICE, AgedNodes
 from controller.features.nodes.basic_view import can_fill_basic_view, fill_basic_view, reduce_to_basic_view
 from controller.features.nodes.causes import sources_by_path
 from controller.features.nodes.clusters import ClusterMembers, find_cluster_members
+from controller.features.nodes.wait_search import WaitSearch
 from controller.features.nodes.waits import NodeWaits
 from controller.features.nodes.watched_reachability import WatchedReachability
 from controller.fleet.assignment.record import describe_steps
@@ -49,7 +50,7 @@ from controller.fleet.twin.updates import fill_last_known_good, fill_update_hist
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.columns import Column, Rows
 from controller.readmodel.drift_cache import UNCACHEABLE, UNKNOWN_FIELDS
-from controller.readmodel.filter import Mask, all_of, compile_filter
+from controller.readmodel.filter import Mask, all_of, compile_filter, compile_possible_matches, reads_waits
 from controller.readmodel.live_columns import ViewFreshness
 from controller.readmodel.node_summary import NodeSummary
 from controller.readmodel.ordering import build_cursor, next_rows, parse_order, read_cursor
@@ -63,7 +64,7 @@ from controller.rpc.scopes import DomainScope
 from controller.rpc.services import ServicePart
 from controller.rpc.watch_backlog import ItemGroup
 from controller.rpc.watches import SharedInputs, Watch, to_watch_response
-from controller.scheduling.sliced_scan import iter_in_slices
+from controller.scheduling.sliced_scan import SLICE_SIZE, iter_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import (
     ACTUAL_STATE,
@@ -80,7 +81,10 @@ from federation.state.applied import AppliedCommit
 from federation.state.name_collisions import collision_key
 from federation.state.scan import StateScan
 from souverix.v1 import node_pb2, reads_pb2
-from souverix.v1.drift_pb2 import DRIFT_STATE_DRIFTING
+from souverix.v1.drift_pb2 import DRIFT_STATE_DRIFTING, NodeWait
+
+#: A page ends after the gate has examined about this many nodes, even if few of them have matched the filter.
+MAX_EXAMINED_PER_PAGE = 2048
 
 #: A function that fills an empty Node message from the node's records, like `fill_node`.
 NodeFiller = Callable[[node_pb2.Node, Any, LocatedNode, Freshness], None]
@@ -142,25 +146,29 @@ class NodeReads(ServicePart):
 
     async def list_nodes(self, request: node_pb2.ListNodesRequest, caller: Caller) -> node_pb2.ListNodesResponse:
         """Returns a page of nodes. Supports point-in-time queries with `as_of_time`."""
-        replica, query = self._replica, NodeQuery(self._replica, request)
+        replica, query = self._replica, NodeQuery(self._replica, request, has_waits=can_find_waits(request))
         page = _NodePage(query, request)
+        is_visible = replica.authorizer.build_visibility_predicate(caller)
         if request.include_members:
             await replica.nodes.catch_up()
-            is_visible = replica.authorizer.build_visibility_predicate(caller)
             query.members = await find_cluster_members(replica, query.domains(), is_visible)
         if request.HasField("as_of_time"):
             time_ms = parse_as_of_time_ms(request)
             state_view, columns = await read_past_columns(replica, query.domains(), time_ms)
             freshness = compute_past_freshness(replica, state_view, time_ms)
             snapshot = Snapshot.from_freshness(columns, freshness, query.domains())
-            reply = page.build_response(state_view, snapshot, freshness, fill_node)
+            reply = await page.build_response(state_view, lambda: (snapshot, freshness), fill_node)
             reply.read_model.next_offset = replica.state.next_offset
             return reply
         read_model_lag = await replica.nodes.catch_up()
-        freshness = get_current_freshness(replica)
-        snapshot = take_node_snapshot(replica, freshness, query.domains())
+
+        def take_snapshot() -> tuple[Snapshot, Freshness]:
+            freshness = get_current_freshness(replica)
+            return take_node_snapshot(replica, freshness, query.domains()), freshness
+
         is_outdated = replica.nodes.is_outdated if page.is_basic_view else None
-        reply = page.build_response(replica.state, snapshot, freshness, self._node_cache.fill, is_outdated)
+        search = WaitSearch(replica, is_visible) if query.reads_waits or page.shows_waits else None
+        reply = await page.build_response(replica.state, take_snapshot, self._node_cache.fill, is_outdated, search)
         fill_read_model_lag(reply.read_model, read_model_lag)
         return reply
 
@@ -296,29 +304,45 @@ def build_full_node(
     return node
 
 
-class NodeSelector:
-    """Selects nodes by domain and filter. Raises `InvalidWrite` or `NotFound` for an invalid request."""
+def can_find_waits(request: node_pb2.ListNodesRequest | node_pb2.CountNodesRequest) -> bool:
+    """Returns whether a request may use the field `waiting`."""
+    return not (request.for_change or request.HasField("as_of_time"))
 
-    def __init__(self, replica: Replica, request: Any) -> None:
+
+class NodeSelector:
+    """Selects nodes by domain and filter. Raises `InvalidWrite` or `NotFound` for an invalid request.
+
+    `has_waits` is as in `compile_filter`.
+    """
+
+    def __init__(self, replica: Replica, request: Any, *, has_waits: bool = False) -> None:
         self._scope = DomainScope(replica, request)
         self.covers_domain = self._scope.covers
         self.hides_domain = self._scope.hides
         #: Cluster members to include even though they are in other domains.
         self.members: ClusterMembers | None = None
         text, for_change = request.filter, getattr(request, "for_change", False)
-        self._filter = compile_filter(text, for_change=for_change) if text else all_of(())
+        self._filter = compile_filter(text, for_change=for_change, has_waits=has_waits) if text else all_of(())
+        self._text, self.reads_waits = text, has_waits and reads_waits(text)
 
     def domains(self) -> list[str]:
         """Returns the domains that can contain matching nodes."""
         domains = self._scope.domains()
         return domains if self.members is None else [*self.members.domains.union(domains)]
 
-    def match_rows(self, snapshot: Snapshot) -> Mask:
+    def match_rows(self, snapshot: Snapshot, rows: Rows = ALL_ROWS) -> Mask:
         """Returns a mask of the matching node rows."""
-        mask = snapshot.columns.in_domains(set(self._scope.domains()))
+        return self._is_in_scope(snapshot, rows) & self._filter(snapshot, rows)
+
+    def match_possible_rows(self, snapshot: Snapshot) -> Mask:
+        """Returns a mask of the node rows that may match once their waits are known."""
+        return self._is_in_scope(snapshot, ALL_ROWS) & compile_possible_matches(self._text)(snapshot, ALL_ROWS)
+
+    def _is_in_scope(self, snapshot: Snapshot, rows: Rows) -> Mask:
+        mask = snapshot.columns.in_domains(set(self._scope.domains()), rows)
         if self.members is not None:
-            mask |= self.members.mask(snapshot.columns)
-        return mask & self._filter(snapshot, ALL_ROWS)
+            mask |= self.members.mask(snapshot.columns)[rows]
+        return mask
 
     def matches(self, snapshot: Snapshot, rows: Rows) -> Mask:
         """Returns whether each node in `rows` matches the filter, regardless of its domain."""
@@ -328,8 +352,8 @@ class NodeSelector:
 class NodeQuery(NodeSelector):
     """The node selection and read mask of a list or watch request."""
 
-    def __init__(self, replica: Replica, request: Any) -> None:
-        super().__init__(replica, request)
+    def __init__(self, replica: Replica, request: Any, *, has_waits: bool = False) -> None:
+        super().__init__(replica, request, has_waits=has_waits)
         check_mask(request.read_mask, node_pb2.Node, "read_mask")
         self.includes_drift = _needs_drift(request.read_mask)
 
@@ -373,36 +397,85 @@ class _NodePage:
         self._read_mask = request.read_mask
         default = node_pb2.NODE_VIEW_FULL if request.read_mask.paths else node_pb2.NODE_VIEW_BASIC
         self.is_basic_view = (request.view or default) == node_pb2.NODE_VIEW_BASIC
+        paths = request.read_mask.paths
+        self.shows_waits = not self.is_basic_view and (not paths or "*" in paths or "waits" in paths)
         self._order = parse_order(request.order_by)
         self._page = parse_page(request)
         self._after = read_cursor(self._page.after, self._order) if self._page.after else None
 
-    def build_response(
+    async def build_response(
         self,
+        state_view: StateView,
+        take_snapshot: Callable[[], tuple[Snapshot, Freshness]],
+        fill: NodeFiller,
+        is_outdated: Callable[[str], bool] | None = None,
+        search: WaitSearch | None = None,
+    ) -> node_pb2.ListNodesResponse:
+        """Builds the response. The snapshots must be derived from `state_view`.
+
+        `is_outdated` selects the nodes whose read model rows are stale. If it is given, the BASIC view of all other
+        nodes is built directly from the read model where possible.
+
+        With `search`, the nodes include their waits. The page is then built in slices, each from its own snapshot, and
+        `total_size` includes the candidates that the filter could not reject without the gate.
+        """
+        query, (snapshot, freshness) = self._query, take_snapshot()
+        mask = query.match_rows(snapshot)
+        if search and query.reads_waits:
+            mask |= await search.find_candidates(query.match_possible_rows(snapshot), query.domains())
+            snapshot, freshness = take_snapshot()
+        reply = node_pb2.ListNodesResponse(
+            total_size=int(np.count_nonzero(mask)), as_of_time=freshness.find_oldest_as_of_time(query.domains())
+        )
+        budget, after, remaining_count, examined_count = PageBudget(), self._after, self._page.size, 0
+        while True:
+            if added_count := len(snapshot.columns) - len(mask):
+                mask = np.pad(mask, (0, added_count))
+            limit = max(remaining_count + 1, SLICE_SIZE if query.reads_waits else 0)
+            rows = next_rows(snapshot, mask, self._order, after, limit)
+            is_last_slice, waits_by_row = len(rows) < limit, dict[int, list[NodeWait]]()
+            matching_rows = rows
+            if search:
+                positions = np.flatnonzero(search.select_candidates(rows))
+                if len(positions) > SLICE_SIZE:
+                    rows, is_last_slice = rows[: positions[SLICE_SIZE]], False
+                waits_by_row = search.examine(snapshot, freshness, rows[positions[:SLICE_SIZE]])
+                matching_rows = rows[query.match_rows(snapshot, rows)]
+                reply.total_size -= len(rows) - len(matching_rows)
+            page_rows = matching_rows[:remaining_count]
+            count = self._add_nodes(
+                reply, budget, page_rows, waits_by_row, state_view, snapshot, freshness, fill, is_outdated
+            )
+            if count < len(matching_rows):
+                if previous_rows := rows[: rows.tolist().index(matching_rows[count])].tolist():
+                    after = build_cursor(snapshot, previous_rows[-1], self._order)
+                break
+            if is_last_slice:
+                return reply
+            after, remaining_count = build_cursor(snapshot, int(rows[-1]), self._order), remaining_count - count
+            if (examined_count := examined_count + len(waits_by_row)) >= MAX_EXAMINED_PER_PAGE:
+                break
+            await asyncio.sleep(0)
+            snapshot, freshness = take_snapshot()
+        reply.next_page_token = self._page.token(json.dumps(after))
+        return reply
+
+    def _add_nodes(
+        self,
+        reply: node_pb2.ListNodesResponse,
+        budget: PageBudget,
+        rows: Column,
+        waits_by_row: Mapping[int, Sequence[NodeWait]],
         state_view: StateView,
         snapshot: Snapshot,
         freshness: Freshness,
         fill: NodeFiller,
-        is_outdated: Callable[[str], bool] | None = None,
-    ) -> node_pb2.ListNodesResponse:
-        """Builds the response. `snapshot` must be derived from `state_view`.
-
-        `is_outdated` selects the nodes whose read model rows are stale. If it is given, the BASIC view of all other
-        nodes is built directly from the read model where possible.
-        """
-        match_mask = self._query.match_rows(snapshot)
-        rows = next_rows(snapshot, match_mask, self._order, self._after, self._page.size + 1).tolist()
-        reply = node_pb2.ListNodesResponse(
-            total_size=int(np.count_nonzero(match_mask)),
-            as_of_time=freshness.find_oldest_as_of_time(self._query.domains()),
-        )
-        if len(rows) > self._page.size:
-            rows.pop()
-            reply.next_page_token = self._token_after(snapshot, rows[-1])
-        summaries = snapshot.columns.summaries(np.array(rows, np.int64))
-        trust_flags = [] if self.is_basic_view else snapshot.trust_concerns(np.array(rows, np.int64)).tolist()
-        budget = PageBudget()
-        for index, (row, (summary, _)) in enumerate(zip(rows, summaries, strict=True)):
+        is_outdated: Callable[[str], bool] | None,
+    ) -> int:
+        """Adds the nodes in `rows` until the response is too large. Returns the number of rows that it has consumed."""
+        summaries = snapshot.columns.summaries(rows)
+        trust_flags = [] if self.is_basic_view else snapshot.trust_concerns(rows).tolist()
+        for index, (row, (summary, _)) in enumerate(zip(rows.tolist(), summaries, strict=True)):
             node_id = snapshot.columns.ids.get_id(row)
             subject = f"nodes/{node_id}"
             # Skip nodes that were deleted after the row was read.
@@ -421,15 +494,13 @@ class _NodePage:
                     _fill_trust_from_summary(node, summary, trust_flags[index])
             else:
                 continue
+            if row in waits_by_row:
+                node.waits.extend(waits_by_row[row])
             apply_read_mask_in_place(self._read_mask, node)
             if not budget.try_add(node):
                 del reply.nodes[-1]
-                reply.next_page_token = self._token_after(snapshot, rows[index - 1])
-                break
-        return reply
-
-    def _token_after(self, snapshot: Snapshot, row: int) -> str:
-        return self._page.token(json.dumps(build_cursor(snapshot, row, self._order)))
+                return index
+        return len(rows)
 
 
 class _NodeView:

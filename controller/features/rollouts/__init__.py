@@ -34,4 +34,4 @@ def install(host: Host) -> None:
         host.add_gauges(gauges.gauges)
     columns = replica.nodes.columns
     columns.pending_rollouts = partial(pending_rollouts, replica.state, columns)
-    columns.find_turns = partial(find_turns, replica.state, columns, replica.nodes.groups)
+    columns.find_turns = partial(find_turns, replica.state, columns)

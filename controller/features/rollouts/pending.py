@@ -1,6 +1,7 @@
 """Counts and explains the rollouts that have yet to start on a node."""
 
 from collections import defaultdict
+from functools import cache, partial
 
 import numpy as np
 
@@ -13,9 +14,9 @@ from controller.fleet.gate.case import Wait
 from controller.fleet.gate.pending_changes import Turns
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.readmodel.columns import Column, NodeColumns
-from controller.readmodel.redundancy_groups import GroupIndex
 from controller.readmodel.snapshot import Snapshot
 from federation.errors import InvalidWrite
+from federation.limits.strategies import MAX_WAVES
 from federation.state.state import FederationState
 from souverix.v1 import rollout_pb2
 
@@ -54,25 +55,37 @@ def pending_rollouts(state: FederationState, columns: NodeColumns, rows: Rows, n
     return counts
 
 
-def find_turns(state: FederationState, columns: NodeColumns, groups: GroupIndex, row: int, now_ms: int) -> Turns:
-    """Returns the rollouts that have yet to start on the node in `row`, each with the reason why it is not its turn."""
-    snapshot, turns = Snapshot(columns, now_ms, {}), dict[str, Wait | None]()
-    domain = columns.values["domain"].values[columns.column("domain")[row]]
-    statuses = columns.values["policy_statuses"].values[columns.column("policy_statuses")[row]]
-    jobs = [
+def find_turns(state: FederationState, columns: NodeColumns, rows: Rows, now_ms: int) -> list[Turns]:
+    """Returns the rollouts that have yet to start on each node, each with the reason why it is not the node's turn.
+
+    A node's answer does not depend on the other `rows`. Redundancy groups are left to the gate.
+    """
+    snapshot, turns = Snapshot(columns, now_ms, {}), {row: dict[str, Wait | None]() for row in rows.tolist()}
+    members: dict[DomainRollout, list[int]] = defaultdict(list)
+    list_jobs = cache(partial(_list_open_jobs, state))
+    for row in turns:
+        domain, statuses = columns.get_value("domain", row), columns.get_value("policy_statuses", row)
+        for owner, subject in (*find_policies_behind(statuses), *list_jobs(domain)):
+            members[DomainRollout(domain, owner, subject)].append(row)
+    for domain_rollout, member_rows in members.items():
+        try:
+            if not (rollout := read_rollout(state, domain_rollout)):
+                continue
+            selection = RolloutNodes(state, rollout).select(snapshot, np.array(member_rows))
+        except InvalidWrite:  # The filter was written by a newer version of Souverix.
+            continue
+        # Only all of a domain's nodes can tell which of its waves are open.
+        selection = selection._replace(open_wave_count=MAX_WAVES + 1)
+        for index in np.flatnonzero(selection.flag_mask("is_behind")).tolist():
+            turns[int(selection.rows[index])][domain_rollout.name] = explain_turn(rollout, selection, index)
+    return list(turns.values())
+
+
+def _list_open_jobs(state: FederationState, domain: str) -> list[tuple[str, str]]:
+    """Returns the domain and subject of each job on a domain's path that has not ended."""
+    return [
         (owner, subject)
         for owner in state.authority.get_path(domain) or ()
         for subject in state.iter_subjects(owner, "jobs")
+        if read_rollout_record(state, DomainRollout(domain, owner, subject), owner).state not in _ENDED
     ]
-    for owner, subject in (*find_policies_behind(statuses), *jobs):
-        domain_rollout = DomainRollout(domain, owner, subject)
-        if domain_rollout.is_job and read_rollout_record(state, domain_rollout, owner).state in _ENDED:
-            continue
-        try:
-            rollout = read_rollout(state, domain_rollout)
-            selection = rollout and RolloutNodes(state, rollout).select(snapshot, np.array([row]), groups=groups)
-        except InvalidWrite:  # The filter was written by a newer version of Souverix.
-            continue
-        if rollout and selection and selection.flag_mask("is_behind").any():
-            turns[domain_rollout.name] = explain_turn(rollout, selection, 0)
-    return turns

@@ -24,7 +24,7 @@ def iter_unfinished_commands(
     state_view: StateView, domain: str, node: str, *, only_dispatched: bool = False
 ) -> Iterator[tuple[CommandForNodes, command_pb2.Delivery]]:
     """Yields each command that the node with the ID `node` has not finished, with its delivery."""
-    for subject in committed_state(state_view).table.commands.list_unfinished(domain):
+    for subject in committed_state(state_view).table.commands.list_unfinished_for(domain, node):
         target = DeliveryTarget(domain, subject.partition("/")[2], node)
         state = get_delivery_state(state_view, get_delivery_key(target))
         if state in FINISHED or (only_dispatched and state != command_pb2.DELIVERY_STATE_DISPATCHED):

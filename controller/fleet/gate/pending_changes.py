@@ -53,6 +53,15 @@ def list_declared_changes(node: AssignedNode, gate: Gate, turns: Turns) -> list[
     return changes
 
 
+def has_declared_changes(node: AssignedNode) -> bool:
+    """Returns False only if `list_declared_changes` can list nothing but open steps, at any time."""
+    return bool(
+        any(_list_awaited_revisions(node, policy) for policy in node.assignments.histories)
+        or node.rendered.guarded
+        or find_differing_components(node, node.effective.desired.components)
+    )
+
+
 def iter_requested_changes(node: AssignedNode, gate: Gate, turns: Turns) -> Iterator[PendingChange]:
     """Yields the jobs and commands that have not started on a node. `node` must be read from the current state."""
     for name, turn in turns.items():

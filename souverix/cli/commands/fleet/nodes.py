@@ -1,5 +1,6 @@
 """The get, set, edit, delete, label and wait commands for nodes. See also `node` and `node_writes`."""
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -36,7 +37,7 @@ from souverix.cli.waiting import add_wait
 from souverix.client import Client, StatusCode
 from souverix.client.errors import POLICIES_NOT_CURRENT, ApiError
 from souverix.client.software import declared_versions, format_versions, reported_versions
-from souverix.formatting import is_linked
+from souverix.formatting import enum_field_name, is_linked
 from souverix.settings.options import option
 from souverix.v1 import node_pb2
 
@@ -45,7 +46,7 @@ POLICY_INDEPENDENT_FIELDS = FieldMask(
     paths=[
         field.name
         for field in node_pb2.Node.DESCRIPTOR.fields
-        if field.name not in ("drift", "effective_desired_state", "supply_chain", "trust")
+        if field.name not in ("drift", "effective_desired_state", "supply_chain", "trust", "waits")
     ]
     + ["trust.certificate_chain", "trust.runtime_attestation", "trust.sbom_lineage"]
 )
@@ -183,13 +184,15 @@ def get_nodes(session: Session, name: str, **option_values: Any) -> None:
     souverixctl get nodes -l site=harbour -w
     souverixctl get nodes --order-by "score desc" --limit 20
     souverixctl get nodes --count-by version.sip
+    souverixctl get nodes --filter "waiting:*"
     souverixctl get nodes --domain edge-zone-a1 --as-of 2h
     souverixctl get node a1-gw-1 -o yaml
     """
+    columns = {**NODES.columns, **_build_wait_column(option_values)}
     if name and not NODES.is_single_watch(option_values, "as_of_time"):
         get_request = node_pb2.GetNodeRequest(name=name, as_of_time=option_values["as_of_time"])
         reply = _fetch_without_stale_policies(session, get_request, lambda: session.connection.call(get_request))
-        present_rows(session, reply, NODES.columns, [reply.node])
+        present_rows(session, reply, columns, [reply.node])
         return
     if option_values["group_by"]:
         _show_node_counts(session, option_values)
@@ -197,11 +200,23 @@ def get_nodes(session: Session, name: str, **option_values: Any) -> None:
     request = node_pb2.ListNodesRequest()
     if name:
         request.domain = NODES.fetch(session, name, read_mask=PLACEMENT_MASK)[1].domain
-    show_nodes = partial(listing.send_list, session, request, option_values, NODES.columns, "no nodes", name)
+    show_nodes = partial(listing.send_list, session, request, option_values, columns, "no nodes", name)
     if not option_values["watch"]:
         uses_basic_view = session.output.format in (Format.TABLE, Format.NAME)
         request.view = node_pb2.NODE_VIEW_BASIC if uses_basic_view else node_pb2.NODE_VIEW_FULL
     print_data_age(session, _fetch_without_stale_policies(session, request, show_nodes))
+
+
+def _build_wait_column(option_values: Mapping[str, Any]) -> Columns:
+    """Returns the WAITING column, if the response has waits. The BASIC view has them only if the filter uses them."""
+    if option_values["watch"] or option_values["as_of_time"]:
+        return {}
+    is_filtered = re.search(r"\b(waiting|waits\.reason)\s*(:|!?=)", option_values["filter"] or "")
+    return {"WAITING" if is_filtered else Wide("WAITING"): _format_wait_reasons}
+
+
+def _format_wait_reasons(node: node_pb2.Node) -> str:
+    return ",".join(dict.fromkeys(enum_field_name(wait, "reason") for wait in node.waits))
 
 
 #: The maximum number of groups that --count-by can request.

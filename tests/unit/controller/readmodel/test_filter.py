@@ -207,6 +207,7 @@ NOT_SHOWN = (
     "governing_policy",
     "policy_names",
     "connectivity.sync_debt.backlog.pending_rollouts",
+    "waits.reason",
 )
 SIGNS = ("=", "!=", "<", "<=", ">", ">=", ":")
 EQUALITIES = ("=", "!=", ":")
@@ -324,7 +325,7 @@ def test_every_field_distinguishes_nodes() -> None:
     at, _ = fleet()
     everything = set(by_columns(""))
     for field in FIELDS:
-        if field.type not in (FieldType.FLAG, FieldType.LABELS):
+        if field.type not in (FieldType.FLAG, FieldType.LABELS, FieldType.ENUM_SET):
             assert by_columns(f"{field.path}:*") <= everything
     assert at.columns.values["governing_policy"].existing_code("base")
     assert by_columns("policy = base") < everything
