@@ -189,3 +189,22 @@ def test_get_nodes_shows_filters_and_counts_the_reasons(sites: Sites) -> None:
     assert re.search(r"WAITING\nn2 .* MAINTENANCE,FREEZE\n", sites.ctl("get nodes --filter waiting:MAINTENANCE").out)
     assert re.search(r"FREEZE +2 .*\nMAINTENANCE +1 ", sites.ctl("get nodes --count-by waiting").out)
     assert "WAITING" not in sites.ctl("get nodes").out + sites.ctl("get nodes -o wide --as-of 1s").out
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["create policy global/sip --version sip=2.0 --soak-time 10s", "create job global/j --action restart"],
+    ids=["policy", "job"],
+)
+def test_a_plan_defers_the_nodes_that_the_gate_stops_and_says_why(sites: Sites, command: str) -> None:
+    add_pair(sites)
+    take_partner_out_of_service(sites)
+    sites.wait(10)
+
+    plan = sites.ctl(f"{command} --dry-run").out
+
+    assert re.search(r"blocker: no node can be updated now.*\(n1: n2 of redundancy group oslo is out of service", plan)
+    sites.ctl("set lifecycle n2 leave-maintenance")
+    assert "blocker" not in sites.ctl(f"{command} --dry-run").out
+    sites.ctl("set domain global --freeze '2020-01-01/2099-01-01 audit' --yes")
+    assert re.search(r"blocker: no node can be updated now.*frozen.*audit", sites.ctl(f"{command} --dry-run").out)

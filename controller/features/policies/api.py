@@ -43,6 +43,7 @@ from controller.features.supply.verifier import ArtifactVerifier
 from controller.fleet.assignment.partial_changes import measure_change
 from controller.fleet.assignment.record import owner_domain
 from controller.fleet.desired.effective import PolicyAtRevision, list_domain_policies, select_node_policies
+from controller.fleet.gate.changes import Change, ChangeKind
 from controller.fleet.resource import POLICY
 from controller.fleet.revisions.history import (
     HISTORY_COLLECTIONS,
@@ -301,7 +302,9 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         snapshot = take_node_snapshot(self._replica, freshness, subtree)
         rows = effects.updated_rows()
         if spec.HasField("strategy"):
-            plan, blockers = plan_rollout(state, snapshot, request.name, spec.strategy, rows, effects.partial_rows())
+            change = Change(ChangeKind.STEP, tuple(sorted(spec.components)) or None, source=request.name)
+            partial_rows = effects.partial_rows()
+            plan, blockers = plan_rollout(state, nodes.groups, snapshot, change, spec.strategy, rows, partial_rows)
             reply.plan.CopyFrom(plan)
             reply.blockers.extend(blockers)
             reply.warnings.extend(site_warnings(plan))

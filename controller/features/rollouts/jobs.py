@@ -13,6 +13,7 @@ from controller.features.rollouts.waves import Rows, check_filter, check_strateg
 from controller.fleet.assignment.redundancy_groups import find_touched_components
 from controller.fleet.commands.issuing import check_action
 from controller.fleet.commands.script_results import SMALL_RESULT_BYTES, choose_result_limit
+from controller.fleet.gate.changes import Change, ChangeKind
 from controller.fleet.resource import JOB_KIND
 from controller.fleet.rollouts.jobs import DAY_MS, DEFAULT_TTL_MS, MAX_TTL_MS, read_job
 from controller.fleet.state_view import StateView, set_time
@@ -107,15 +108,14 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
         self._validate(spec)
         check_domain(state, domain)
         snapshot, rows = await self._select_nodes(domain, spec)
-        plan, blockers = plan_rollout(state, snapshot, request.name, spec.strategy, rows)
+        change = Change(ChangeKind.JOB, find_touched_components(spec.action), source=request.name)
+        plan, blockers = plan_rollout(state, replica.nodes.groups, snapshot, change, spec.strategy, rows)
         if spec.strategy.needs_approval:
             blockers.append("the job requires another user's approval")
         warnings = [
             *site_warnings(plan),
             *filter_warnings(state, domain, spec.strategy, spec.node_filter),
-            *group_warnings(
-                state, replica.nodes.groups, snapshot, request.name, rows, find_touched_components(spec.action)
-            ),
+            *group_warnings(state, replica.nodes.groups, snapshot, request.name, rows, change.components),
             *coverage_warnings(replica, domain),
         ]
         return job_pb2.PreviewJobResponse(plan=plan, blockers=blockers, warnings=warnings)

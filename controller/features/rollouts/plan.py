@@ -9,11 +9,13 @@ from typing import Final
 import numpy as np
 
 from controller.features.rollouts.verdict import explain_unfinished_wave, wave_display_name
-from controller.features.rollouts.waves import Rows, Waves, is_permitted, is_reachable
+from controller.features.rollouts.waves import Mask, Rows, Waves, is_permitted, is_reachable
 from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.assignment.record import Assignment
 from controller.fleet.assignment.soaks import Soak, find_soaks, is_soaking
 from controller.fleet.domain_rules import find_observe_only_domains
+from controller.fleet.gate.changes import Change
+from controller.fleet.gate.rules import Gate
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.revisions.sites import list_connected_subtree, list_sites
 from controller.fleet.rollouts.exceptions import get_restrictions
@@ -22,9 +24,12 @@ from controller.fleet.rollouts.strategy import disruption_budget, get_step_limit
 from controller.fleet.state_view import StateView
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.filter import build_rollout_filter, reads_inventory
+from controller.readmodel.redundancy_groups import GroupIndex
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
+from controller.scheduling.sliced_scan import SLICE_SIZE
+from federation.limits.strategies import MAX_WAVES
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.state.state import FederationState
 from souverix.formatting import ON_SCHEDULE_PREFIX, format_count, format_whole_duration
@@ -37,19 +42,26 @@ MAX_LISTED: Final = 8
 #: Maximum number of soaking nodes whose records a plan reads.
 MAX_PLANNED_SOAKS: Final = 100
 
+#: Maximum number of nodes about which a plan asks the gate, which it does without yielding to other tasks.
+MAX_PLANNED_STEPS: Final = SLICE_SIZE
+
 
 def plan_rollout(
     state: FederationState,
+    groups: GroupIndex,
     snapshot: Snapshot,
-    name: str,
+    change: Change,
     strategy: RolloutStrategy,
     rows: Rows,
     partial_rows: Rows | None = None,
 ) -> tuple[RolloutPlan, list[str]]:
-    """Returns the plan for updating `rows` under the policy or job `name`, and the blockers to that rollout.
+    """Returns the plan for updating `rows` with the step `change`, and the blockers to that rollout.
+
+    The gate decides whether the nodes that would start first are ready. The node columns estimate that for the rest.
 
     `partial_rows` are the nodes that would get only part of the change, which belong to the last wave.
     """
+    name = change.source
     plan, blockers, owner = RolloutPlan(), list[str](), name.split("/")[1]
     connected_domains = filterfalse(
         state.authority.find_awaiting_domain, list_connected_subtree(state.authority, owner)
@@ -64,31 +76,42 @@ def plan_rollout(
     )
     if not len(rows := rows[is_connected]):
         return plan, blockers
-    is_ready = is_reachable(snapshot, rows) & build_rollout_filter(strategy.condition, owner)(snapshot, rows)
+    waves = Waves(name, strategy).assign(snapshot, rows)
+    has_matching_canary = is_reachable(snapshot, rows[waves == 0]).any()
+    if partial_rows is not None:
+        waves[np.isin(rows, partial_rows)] = len(strategy.waves)
+
+    # The gate knows neither the strategy's condition, nor whether a node's controller is reachable.
+    is_eligible = build_rollout_filter(strategy.condition, owner)(snapshot, rows) & ~snapshot.column("unknown", rows)
+    is_ready = is_eligible & is_reachable(snapshot, rows)
     domains = snapshot.column("domain", rows)
     order = np.argsort(domains, kind="stable")
     by_domain = {
         snapshot.columns.values["domain"].values[domains[indexes[0]]]: indexes
         for indexes in np.split(order, np.flatnonzero(np.diff(domains[order])) + 1)
     }
-    for domain in state.authority.list_subtree(owner):
-        if (members := by_domain.get(domain)) is None:
-            continue
+    for domain, members in by_domain.items():
         restrictions = get_restrictions(state, domain, name, snapshot.now_ms)
         is_ready[members] &= is_permitted(
             snapshot, rows[members], restrictions.levels, has_exception=restrictions.has_exception
         )
-        ready_count = int(is_ready[members].sum())
-        plan.domains.add(name=domain, ready=ready_count, deferred=len(members) - ready_count)
+    gate, assignments = Gate(state, groups.find_known_nodes, snapshot.now_ms), cache(partial(Assignments, state))
+    example = ""
+    for index in _select_first_starts(waves, is_ready, is_eligible).tolist():
+        row = int(rows[index])
+        node_id, domain = snapshot.columns.ids.get_id(row), snapshot.columns.get_value("domain", row)
+        waits = gate.find_planned_waits(assignments(domain).read_node(f"nodes/{node_id}"), change)
+        is_ready[index] = not waits
+        if waits and not example:
+            example = f" ({node_id}: {'; '.join(wait.message for wait in waits)})"
+    for domain in filter(by_domain.__contains__, state.authority.list_subtree(owner)):
+        ready_count = int(is_ready[by_domain[domain]].sum())
+        plan.domains.add(name=domain, ready=ready_count, deferred=len(by_domain[domain]) - ready_count)
 
-    waves = Waves(name, strategy).assign(snapshot, rows)
-    has_matching_canary = is_reachable(snapshot, rows[waves == 0]).any()
-    if partial_rows is not None:
-        waves[np.isin(rows, partial_rows)] = len(strategy.waves)
     if not is_ready.any():
         # A disconnected site runs the rollouts of its own policies, and may well reach its nodes.
         if not snapshot.is_unreachable(owner) or state.authority.records[owner].master_of_record == state.controller:
-            blockers.append("no node can be updated now, so the rollout would wait for a canary")
+            blockers.append(f"no node can be updated now, so the rollout would wait for a canary{example}")
     elif not is_reachable(snapshot, rows[waves == 0]).any():
         if strategy.waves[0].node_filter:
             reason = "its filter matches no connected node that would change"
@@ -112,6 +135,14 @@ def plan_rollout(
                 blockers.append(f"{wave_display_name(wave, index)} would stall with {shortfall}")
     plan.estimated_duration.FromSeconds(round(duration_s))
     return plan, blockers
+
+
+def _select_first_starts(waves: Rows, is_ready: Mask, is_eligible: Mask) -> Rows:
+    """Returns the indexes of up to `MAX_PLANNED_STEPS` eligible nodes: the ready ones first, each in wave order."""
+    indexes = np.flatnonzero(is_eligible)
+    priorities = waves[indexes] + ~is_ready[indexes] * (MAX_WAVES + 1)
+    # NumPy sorts 16-bit integers in linear time.
+    return indexes[np.argsort(priorities.astype(np.int16), kind="stable")[:MAX_PLANNED_STEPS]]
 
 
 def _plan_sites(

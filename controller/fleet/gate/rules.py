@@ -311,6 +311,20 @@ _CHECKS: Final = {
     for stage in Stage
 }
 
+#: The reasons whose checks do not read the change's revision or job, and so also work before that is written.
+_PLANNED_REASONS: Final = (
+    drift_pb2.WAIT_REASON_BACKLOG_HOLD,
+    drift_pb2.WAIT_REASON_QUARANTINE,
+    drift_pb2.WAIT_REASON_MAINTENANCE,
+    drift_pb2.WAIT_REASON_OBSERVE_ONLY,
+    drift_pb2.WAIT_REASON_FREEZE,
+    drift_pb2.WAIT_REASON_WINDOW,
+    drift_pb2.WAIT_REASON_CONSTRAINT,
+    drift_pb2.WAIT_REASON_VERSION_SKEW,
+    drift_pb2.WAIT_REASON_OFFLINE,
+    drift_pb2.WAIT_REASON_GROUP,
+)
+
 
 class Verdict(NamedTuple):
     """The gate's answer for one change."""
@@ -333,6 +347,12 @@ class Gate:
     def find_waits(self, node: AssignedNode, change: Change) -> list[Wait]:
         """Returns every reason why a change may not start on a node now."""
         return _run_checks(Case(node, change, self.now_ms, self.groups, has_link=self._has_links))
+
+    def find_planned_waits(self, node: AssignedNode, change: Change) -> list[Wait]:
+        """Like `find_waits`, for a step of a revision or job that does not exist yet. See `_PLANNED_REASONS`."""
+        case = Case(node, change, self.now_ms, self.groups, has_link=self._has_links)
+        rules = (RULES[reason] for reason in _PLANNED_REASONS)
+        return [wait for rule in rules if change.kind in rule.stops for wait in rule.check(case)]
 
     def find_limited_specs(self, node: AssignedNode, step: Step) -> dict[str, ComponentSpec]:
         """Returns the specs that a step delivers instead of the assigned ones, because only a rollback may start."""
