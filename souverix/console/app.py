@@ -22,6 +22,7 @@ from souverix.client.absences import MAX_NAMED_SITES, describe_problem, is_on_sc
 from souverix.client.gauges import format_gauges
 from souverix.client.rollouts import count_wave_nodes
 from souverix.client.software import declared_versions, format_versions, reported_versions
+from souverix.client.waits import has_unstated_end, list_other_delays, name_waiting_change
 from souverix.console import connectivity, display, frame
 from souverix.console.bundles.transfers import TransferStore
 from souverix.console.catalog import ACTIONS, EDITOR_TITLES
@@ -169,6 +170,9 @@ class Renderer:
             "reported_versions": reported_versions,
             "format_gauges": format_gauges,
             "format_versions": format_versions,
+            "has_unstated_end": has_unstated_end,
+            "list_other_delays": list_other_delays,
+            "name_waiting_change": name_waiting_change,
             "field_label": comparison.field_label,
             "rollout_state": rollouts.format_rollout_state,
             "ON_SCHEDULE_PREFIX": ON_SCHEDULE_PREFIX,

@@ -6,7 +6,9 @@ import pytest
 
 from souverix.v1.drift_pb2 import DELAY_REASON_HELD
 from tests.fleet.backlogs import disconnect, sync_until_withdrawal, use_small_batches
+from tests.fleet.console import console_page
 from tests.fleet.sites import Sites, Strategy, format_window
+from tests.process.console.consoles import visible_text
 
 STRATEGY = {"maxUnavailable": 2, "soakTime": "10s"}
 
@@ -208,3 +210,51 @@ def test_a_plan_defers_the_nodes_that_the_gate_stops_and_says_why(sites: Sites, 
     assert "blocker" not in sites.ctl(f"{command} --dry-run").out
     sites.ctl("set domain global --freeze '2020-01-01/2099-01-01 audit' --yes")
     assert re.search(r"blocker: no node can be updated now.*frozen.*audit", sites.ctl(f"{command} --dry-run").out)
+
+
+@pytest.mark.parametrize("strategy", [STRATEGY, None], ids=["rollout", "edit"])
+def test_the_console_shows_a_wait_once(sites: Sites, strategy: Strategy | None) -> None:
+    sites.add_node("n1")
+    sites.ctl("set domain global --freeze '2020-01-01/2099-01-01 audit' --yes")
+    sites.push("2.0", strategy)
+    sites.wait(10)
+
+    page = visible_text(console_page(sites.fleet, "/nodes/n1"))
+
+    assert page.count("is frozen") == 1
+    assert re.search(r"Waiting: (global/sip \S+|sip) ?: .* is frozen: audit\. Set by user:", page)
+    assert "2099-01-01" in page
+    assert "souverixctl rollout override global/sip --reason REASON" in page
+
+
+def test_the_remedy_for_a_waiting_restart_replaces_it_with_an_emergency(sites: Sites) -> None:
+    node = sites.add_node("n1")
+    sites.ctl("set domain global --freeze '2020-01-01/2099-01-01 audit' --yes")
+    sites.ctl("command restart n1 --component sip --ttl 1h")
+    sites.wait(5)
+
+    summary = sites.ctl("describe node n1 --summary").out
+
+    assert re.search(r"waiting: +FREEZE +restart sip \(command \S+\): ", summary)
+    (remedy,) = list_remedies(summary)
+    for command in remedy.split(" && souverixctl "):
+        sites.ctl(command)
+    sites.wait_until(lambda: node.restarts, timeout_s=60)
+    sites.wait(30)
+    assert "waiting:" not in sites.ctl("describe node n1 --summary").out
+    assert len(node.restarts) == 1
+
+
+def test_the_end_of_a_soak_is_shown_once(sites: Sites) -> None:
+    node = sites.add_node("n1")
+    sites.push("2.0", {"soakTime": "600s"})
+    sites.wait_until(lambda: node.version == "2.0")
+    sites.wait(30)
+    sites.ctl("set desired-state n1 --version sip=2.1")
+    sites.wait(5)
+
+    (line,) = re.findall(r"waiting: +SOAK.*", sites.ctl("describe node n1 --summary").out)
+
+    assert line.count("until") == 1
+    page = visible_text(console_page(sites.fleet, "/nodes/n1"))
+    assert re.findall("lasts until|Until", page) == ["lasts until"]

@@ -69,6 +69,8 @@ TRANSIENT_FIELDS = {
     "RelayState.missing_payloads": "while a relay is missing payloads",
     "Payload": "while a relay is missing payloads",
     "LinkQuality.loss_pct": "after enough traffic to measure it",
+    "Node.waits": "while a change waits",
+    "NodeWait": "while a change waits",
     "NodeStep.reason": "while an update is waiting or has failed",
     "LifecycleState.completed_steps": "after a decommissioning step",
 }

@@ -136,6 +136,8 @@ class Case:
         An exception replaces the domain's earlier one, so the command repeats what is already lifted.
         """
         node = self.node
+        if self.change.kind is ChangeKind.COMMAND and not group:
+            return self._format_emergency_restart()
         if not (source := self.change.source or self._find_edited_policy()):
             return ""
         groups = {*get_excepted_groups(node.state_view, node.domain, source, self.now_ms), group} - {""}
@@ -145,6 +147,19 @@ class Case:
         if groups and (not group or self.restrictions.has_exception):
             options.append("--lift-freezes")
         return self.format_rollout_command("override", *options, "--reason", "REASON", source=source)
+
+    def _format_emergency_restart(self) -> str:
+        """Returns the commands that replace a restart with an emergency. Without the first, it would run twice.
+
+        The result is empty for a script, whose arguments a status must not repeat.
+        """
+        if (command := self.change.command) is None or not command.action.HasField("restart"):
+            return ""
+        component = command.action.restart.component
+        cancel = ["cancel", command.command_id, "--node", self.node_id]
+        restart = ["restart", self.node_id, *(["--component", component] if component else [])]
+        restart += ["--override-constraints", "REASON"]
+        return " && ".join(shlex.join(["souverixctl", "command", *words]) for words in (cancel, restart))
 
     def _find_edited_policy(self) -> str:
         """Returns the unstaged policy that declares an edit's components, if only one does."""

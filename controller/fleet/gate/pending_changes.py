@@ -82,10 +82,15 @@ def build_wait_messages(
 ) -> Iterator[drift_pb2.NodeWait]:
     """Builds `Node.waits`. If the controller offers a change, the node itself may still have a reason to wait."""
     for change, waits in changes:
+        source, action = change.source, ""
+        if change.command and not source:
+            source = get_command_subject(change.command.command_id)
+            action = change.command.action.WhichOneof("action") or ""
         for wait in waits or _iter_local_waits(node, change):
             yield drift_pb2.NodeWait(
                 reason=wait.reason,
-                source=change.source or (get_command_subject(change.command.command_id) if change.command else ""),
+                source=source,
+                action=action,
                 revision=change.revision,
                 components=sorted(wait.components or change.components or ()),
                 message=wait.message,

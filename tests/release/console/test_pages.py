@@ -117,7 +117,7 @@ def test_data_from_an_unreachable_node_shows_its_age(stage: SampleFederation, no
 
 def test_node_card_shows_only_rollouts_that_select_the_node(stage: SampleFederation) -> None:
     person = stage.person(HARBOUR_ADMIN)
-    assert f"of {REGION}/codecs has not been rolled out" in person.read(f"/nodes/{NODE}")
+    assert re.search(f"Waiting: {REGION}/codecs|{REGION}/codecs has not been rolled", person.read(f"/nodes/{NODE}"))
     assert not re.search("selects this node|codecs", person.read(f"/nodes/{RELAY}"))
 
 

@@ -59,6 +59,7 @@ from souverix.client.software import (
     get_component_field,
     reported_versions,
 )
+from souverix.client.waits import has_unstated_end, name_waiting_change
 from souverix.formatting import enum_field_name, format_count, normalize_numbers
 from souverix.settings.applications import REMOVALS
 from souverix.settings.options import option
@@ -288,10 +289,9 @@ def _show_summary(session: Session, node: node_pb2.Node) -> None:
 
 def _describe_wait(wait: drift_pb2.NodeWait) -> str:
     """Says which change waits, why, who has caused that, and until when."""
-    change = " ".join(filter(None, (options.short_name(wait.source), wait.revision))) or ", ".join(wait.components)
     details = [f"set by {wait.principal}"] if wait.principal else []
-    details += [f"until {format_time(wait.end_time)}"] if wait.HasField("end_time") else []
-    return f"{change}: {wait.message}" + (f" ({', '.join(details)})" if details else "")
+    details += [f"until {format_time(wait.end_time)}"] if has_unstated_end(wait) else []
+    return f"{name_waiting_change(wait)}: {wait.message}" + (f" ({', '.join(details)})" if details else "")
 
 
 def _explain_phase(lifecycle: lifecycle_pb2.LifecycleState) -> str:
