@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from functools import cache, partial
-from itertools import filterfalse
+from itertools import chain, filterfalse, islice
 from typing import Final
 
 import numpy as np
@@ -29,7 +29,6 @@ from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.scheduling.sliced_scan import SLICE_SIZE
-from federation.limits.strategies import MAX_WAVES
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.state.state import FederationState
 from souverix.formatting import ON_SCHEDULE_PREFIX, format_count, format_whole_duration
@@ -97,7 +96,7 @@ def plan_rollout(
         )
     gate, assignments = Gate(state, groups.find_known_nodes, snapshot.now_ms), cache(partial(Assignments, state))
     example = ""
-    for index in _select_first_starts(waves, is_ready, is_eligible).tolist():
+    for index in _select_first_starts(waves, is_ready, is_eligible):
         row = int(rows[index])
         node_id, domain = snapshot.columns.ids.get_id(row), snapshot.columns.get_value("domain", row)
         waits = gate.find_planned_waits(assignments(domain).read_node(f"nodes/{node_id}"), change)
@@ -137,12 +136,14 @@ def plan_rollout(
     return plan, blockers
 
 
-def _select_first_starts(waves: Rows, is_ready: Mask, is_eligible: Mask) -> Rows:
+def _select_first_starts(waves: Rows, is_ready: Mask, is_eligible: Mask) -> list[int]:
     """Returns the indexes of up to `MAX_PLANNED_STEPS` eligible nodes: the ready ones first, each in wave order."""
-    indexes = np.flatnonzero(is_eligible)
-    priorities = waves[indexes] + ~is_ready[indexes] * (MAX_WAVES + 1)
-    # NumPy sorts 16-bit integers in linear time.
-    return indexes[np.argsort(priorities.astype(np.int16), kind="stable")[:MAX_PLANNED_STEPS]]
+    groups = (
+        np.flatnonzero(mask & (waves == wave))[:MAX_PLANNED_STEPS].tolist()
+        for mask in (is_ready, is_eligible & ~is_ready)
+        for wave in range(waves.max() + 1)
+    )
+    return list(islice(chain.from_iterable(groups), MAX_PLANNED_STEPS))
 
 
 def _plan_sites(
