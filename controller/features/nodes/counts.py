@@ -18,8 +18,8 @@ from souverix.v1 import node_pb2
 #: The default fits on one screen. The maximum equals the maximum page size.
 DEFAULT_GROUPS, MAX_GROUPS = 20, 1000
 
-#: The gate examines this many nodes well within a client's default timeout.
-MAX_EXAMINED_PER_COUNT = 10_000
+#: At up to 1.5 ms per node, the gate examines this many nodes within a client's default timeout.
+MAX_EXAMINED_PER_COUNT = 5000
 
 
 class NodeCounting(ServicePart):
