@@ -167,7 +167,8 @@ class NodeReads(ServicePart):
             return take_node_snapshot(replica, freshness, query.domains()), freshness
 
         is_outdated = replica.nodes.is_outdated if page.is_basic_view else None
-        search = WaitSearch(replica, is_visible) if query.reads_waits or page.shows_waits else None
+        # Waits are costly, and a watch cannot mirror them, so no view or wildcard implies them.
+        search = WaitSearch(replica, is_visible) if query.reads_waits or "waits" in request.read_mask.paths else None
         reply = await page.build_response(replica.state, take_snapshot, self._node_cache.fill, is_outdated, search)
         fill_read_model_lag(reply.read_model, read_model_lag)
         return reply
@@ -397,8 +398,6 @@ class _NodePage:
         self._read_mask = request.read_mask
         default = node_pb2.NODE_VIEW_FULL if request.read_mask.paths else node_pb2.NODE_VIEW_BASIC
         self.is_basic_view = (request.view or default) == node_pb2.NODE_VIEW_BASIC
-        paths = request.read_mask.paths
-        self.shows_waits = not self.is_basic_view and (not paths or "*" in paths or "waits" in paths)
         self._order = parse_order(request.order_by)
         self._page = parse_page(request)
         self._after = read_cursor(self._page.after, self._order) if self._page.after else None

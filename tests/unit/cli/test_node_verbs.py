@@ -126,6 +126,18 @@ async def test_current_read_during_a_partition_omits_policy_dependent_fields(
     assert not {"drift", "effective_desired_state"} & masks[1]
 
 
+async def test_wide_list_omits_the_waits_that_an_older_controller_does_not_know(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    rejection = ErrorReply(grpc.StatusCode.INVALID_ARGUMENT, "no such field", "INVALID", {"field": "read_mask"})
+    controller.on(node_pb2.ListNodesRequest, rejection, node_pb2.ListNodesResponse(nodes=[node_pb2.Node(id="n1")]))
+    result = await ctl("get", "nodes", "-o", "wide", "--server", await serve(controller))
+    assert result.exit_code == ExitCode.OK
+    assert "n1" in result.out
+    assert "WAITING" not in result.out
+    assert "WAITING is omitted" in result.err
+
+
 async def test_past_time_can_be_absolute_or_relative(serve: Serve, controller_with_node: ScriptedController) -> None:
     address = await serve(controller_with_node)
     await ctl("describe", "node", "n1", "--as-of", "2026-02-27T03:45:00Z", "--server", address)

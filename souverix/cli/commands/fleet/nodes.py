@@ -204,11 +204,22 @@ def get_nodes(session: Session, name: str, **option_values: Any) -> None:
     if not option_values["watch"]:
         uses_basic_view = session.output.format in (Format.TABLE, Format.NAME)
         request.view = node_pb2.NODE_VIEW_BASIC if uses_basic_view else node_pb2.NODE_VIEW_FULL
-    print_data_age(session, _fetch_without_stale_policies(session, request, show_nodes))
+    if "WAITING" in columns and session.output.format in (Format.WIDE, Format.CSV):
+        request.read_mask.paths.extend(["*", "waits"])
+    try:
+        reply = _fetch_without_stale_policies(session, request, show_nodes)
+    except ApiError as error:
+        if "waits" not in request.read_mask.paths or error.metadata.get("field") != "read_mask":
+            raise
+        request.ClearField("read_mask")
+        del columns["WAITING"]
+        reply = _fetch_without_stale_policies(session, request, show_nodes)
+        session.output.note("WAITING is omitted, because the controller's release does not support it")
+    print_data_age(session, reply)
 
 
 def _build_wait_column(option_values: Mapping[str, Any]) -> Columns:
-    """Returns the WAITING column, if the response has waits. The BASIC view has them only if the filter uses them."""
+    """Returns the WAITING column, if the response can have waits. A filter that uses them moves it to the table."""
     if option_values["watch"] or option_values["as_of_time"]:
         return {}
     is_filtered = re.search(r"\b(waiting|waits\.reason)\s*(:|!?=)", option_values["filter"] or "")

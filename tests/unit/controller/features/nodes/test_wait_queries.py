@@ -89,7 +89,7 @@ async def test_lists_filters_and_counts_agree_with_get_node(root: Controller, ca
     await cause(root)
     await root.clock.idle()
 
-    listed = await root.stub.ListNodes(node_pb2.ListNodesRequest(view=node_pb2.NODE_VIEW_FULL))
+    listed = await root.stub.ListNodes(node_pb2.ListNodesRequest(read_mask={"paths": ["*", "waits"]}))
 
     reasons = {}
     for node in listed.nodes:
@@ -131,7 +131,7 @@ async def test_the_gate_is_asked_only_about_the_nodes_that_a_response_needs(
     assert await list_examined(filter="waiting:FREEZE", page_size=1) == {"w0", "w1"}
     assert await list_examined(filter="waiting:FREEZE AND id = w7") == {"w7"}
     assert not await list_examined()
-    assert not await list_examined(read_mask={"paths": ["id", "drift"]})
+    assert not await list_examined(view=node_pb2.NODE_VIEW_FULL)
     assert await list_ids(root, filter="waiting:FREEZE", page_size=3) == waiting
 
     monkeypatch.setattr("controller.features.nodes.reads.MAX_EXAMINED_PER_PAGE", 4)
