@@ -40,6 +40,7 @@ from controller.fleet.assignment.redundancy_groups import Member
 from controller.fleet.dispatch import desired_state as desired_state_module
 from controller.fleet.gate import rules as gate_rules
 from controller.fleet.twin.drift import NodeDrift
+from controller.nodelink import desired_state_sender as sender_module
 from federation.events.chain import is_pruned
 from federation.events.clock import HybridClock, ms_to_hlc
 from federation.events.codec import stream_from_message
@@ -382,6 +383,8 @@ PLANTED: dict[str, PlantedBug] = {
     "permits-unchecked": PlantedBug("I38", desired_state_module, "restrict_to_permit", _always({})),
     "lost-writes-undone": PlantedBug("I43", restore_review, "_build_components", _always({})),
     "held-in-spec": PlantedBug("I44", NodeDrift, "state", rollout_bugs.call_held_nodes_in_spec),
+    "quarantines-wake-nobody": PlantedBug("I47", sender_module, "_NODE_ASPECTS", rollout_bugs.overlook_lifecycles),
+    "deadlines-unsent": PlantedBug("I47", gate_rules.Gate, "find_deadline_ms", _always(None)),
     "clash-ends-link": PlantedBug("I15", LinkScope, "is_forbidden", _forbid_foreign_domains),
     "parents-uncompared": PlantedBug("I21", name_claims_module, "_known_parents", _always(())),
     "epochs-across-chains": PlantedBug("I21", node_chains_module, "_group_connected_domains", _link_all_placements),

@@ -34,6 +34,7 @@ from tests.simulation.rollouts.model import (
     Policy,
 )
 from tests.simulation.rollouts.nodes import Node
+from tests.simulation.rollouts.postponements import Postponements
 from tests.simulation.rollouts.users import CANARY_WAVE, PILOT_WAVE, Changes, strategy
 from tests.simulation.world import World
 
@@ -380,7 +381,7 @@ def test_an_expired_job_stays_expired_when_the_clock_is_set_back(story: RolloutS
     story.settle()
     for skew_ms in (MAX_TTL_MS, 0):
         story.fleet.root.skew_ms = skew_ms
-        story.advance(4)
+        story.settle()
     story.b.set_online(True)
     story.users.retry_job(job := story.users.jobs[0])
     assert AtRest(story).statuses[job].state == rollout_pb2.ROLLOUT_STATE_EXPIRED
@@ -592,8 +593,11 @@ def test_a_removal_waits_for_its_canary_and_is_undone_by_an_abort(story: Rollout
     assert story.running(component=APPLICATION) == [1, 1, 1]
 
 
-def test_a_freeze_that_overtakes_a_step_does_not_fail_the_release(story: RolloutScenario) -> None:
+def test_a_freeze_that_overtakes_a_step_does_not_fail_the_release(
+    story: RolloutScenario, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A step times out although the controller itself withholds its spec."""
+    monkeypatch.setattr("tests.simulation.event_loop.REACTION_MS", (100, 100))  # Longer than the freeze's commit.
     story.users.strategies[SIP.name] = strategy(CANARY_WAVE, on_failure="abort")
     story.users.edit(SIP, {"sip.version": 2}, staged=True)
     zone = story.replica(A).state
@@ -606,3 +610,22 @@ def test_a_freeze_that_overtakes_a_step_does_not_fail_the_release(story: Rollout
     assert (status.state, status.used) == (rollout_pb2.ROLLOUT_STATE_RUNNING, 0)
     story.outlast_restrictions()
     AtRest(story).check_finished()
+
+
+@pytest.mark.parametrize(
+    ("change", "restriction", "loses_link"),
+    [
+        ("step", "quarantine", False),
+        ("step", "closing window", True),
+        ("edit", "pause", False),
+        ("override", "maintenance", False),
+        ("job", "freeze", False),
+        ("restart", "closing window", False),
+        ("restart", "announced freeze", True),
+    ],
+)
+def test_a_postponed_change_obeys_a_later_restriction(change: str, restriction: str, loses_link: bool) -> None:
+    """Only a change that has yet to be sent asks the gate."""
+    scenario = RolloutScenario()
+    Postponements(scenario, C).run(change, restriction, loses_link=loses_link)
+    AtRest(scenario).check()

@@ -55,7 +55,7 @@ FIRST_SEEDS = {
 }
 
 #: The invariants that the rollout scenario checks.
-ROLLOUT_INVARIANTS = {f"I{number}" for number in (18, 19, 20, *range(24, 30), *range(34, 40), 43, 44)}
+ROLLOUT_INVARIANTS = {f"I{number}" for number in (18, 19, 20, *range(24, 30), *range(34, 40), 43, 44, 47)}
 
 #: The invariants that the disaster scenario checks.
 DISASTER_INVARIANTS = {f"I{number}" for number in range(30, 34)}
@@ -112,6 +112,10 @@ def test_planted_bug_is_detected_by_its_invariant(name: str, monkeypatch: pytest
         monkeypatch.setattr("tests.simulation.rollouts.play.WITH_AIR_GAPS", 1.0)
     if invariant in ("I43", "I44"):
         monkeypatch.setattr("tests.simulation.rollouts.play.WITH_LOST_RELEASES", 1.0)
+    if invariant == "I47":
+        monkeypatch.setattr("tests.simulation.rollouts.play.WITH_POSTPONEMENT", 1.0)
+        restriction = "closing window" if name == "deadlines-unsent" else "quarantine"
+        monkeypatch.setattr("tests.simulation.rollouts.play.RESTRICTIONS", (restriction,))
     play = simulate_disaster if invariant in DISASTER_INVARIANTS else simulate
     if invariant in ROLLOUT_INVARIANTS or name == "one-side-delivered":
         play = simulate_rollouts

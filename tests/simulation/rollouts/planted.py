@@ -7,6 +7,7 @@ from typing import Any
 
 from controller.features.rollouts.counts import FAILED
 from controller.fleet.assignment.rules import id_or_empty
+from federation.events.aspects import LIFECYCLE
 from souverix.v1.drift_pb2 import DRIFT_STATE_IN_SPEC
 
 Function = Callable[..., Any]
@@ -98,3 +99,7 @@ def wake_all_rollouts(original: Function) -> Function:
 
 def call_held_nodes_in_spec(original: Any) -> Any:
     return property(lambda drift: DRIFT_STATE_IN_SPEC if drift.held else original.fget(drift))
+
+
+def overlook_lifecycles(original: Any) -> Any:
+    return original - {LIFECYCLE}
