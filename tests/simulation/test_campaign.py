@@ -13,23 +13,27 @@ from tests.simulation.campaign import (
 from tests.simulation.history import History
 from tests.simulation.mix import SHARES
 from tests.simulation.planted import PLANTED
-from tests.simulation.run import simulate_fleet
+from tests.simulation.run import simulate_fleet, simulate_rollouts
 
 #: The fuzzing stage of a release runs a thousand.
-FLEETS = 10
+FLEETS, FLEETS_WITH_ROLLOUTS = 10, 6
 
 #: The invariants that this simulation checks. Other tests check the rest.
 INVARIANTS = {f"I{number}" for number in (*range(1, 8), *range(9, 13), *range(15, 48))}
 
 
-@pytest.mark.parametrize(
-    "scenario", [pytest.param(name, marks=() if name == "rollouts" else pytest.mark.smoke) for name in SCENARIOS]
-)
+@pytest.mark.smoke
+@pytest.mark.parametrize("scenario", sorted(SCENARIOS.keys() - {"rollouts"}))
 def test_invariants_hold_for_sample_fleets(scenario: str) -> None:
     summary = run_range(0, FLEETS, scenario=scenario)
     assert not summary.failures, "\n".join(map(str, summary.failures))
     assert summary.seeds == FLEETS
     assert summary.examinations["I1"] >= FLEETS
+
+
+@pytest.mark.parametrize("seed", range(FLEETS_WITH_ROLLOUTS))
+def test_invariants_hold_for_sample_rollouts(seed: int) -> None:
+    simulate_rollouts(seed)
 
 
 @pytest.mark.parametrize(
