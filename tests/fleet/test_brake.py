@@ -36,6 +36,7 @@ def test_an_import_with_paused_rollouts_changes_no_node(sites: Sites) -> None:
     sites.wait(30)
     assert not node.versions
     assert "paused in island" in island.ctl("rollout status global/sip").out
+    assert "PAUSED" in island.ctl("get rollouts").out
 
     run_remedy(island, find_wait(island, node, drift_pb2.WAIT_REASON_PAUSE).remedy)
     sites.wait_until(lambda: node.versions == ["2.0"], timeout_s=30)

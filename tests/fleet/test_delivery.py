@@ -190,8 +190,11 @@ def test_apply_desired_repeats_a_failed_edit(sites: Sites) -> None:
     assert daemon.version == "2.0"
 
 
-def test_apply_desired_leaves_a_failed_rollout_to_retry(sites: Sites) -> None:
-    daemon = sites.add_node("a")
+@pytest.mark.parametrize("is_grouped", [False, True])
+def test_apply_desired_leaves_a_failed_rollout_to_retry(sites: Sites, is_grouped: bool) -> None:
+    daemon = sites.add_node("a", pair="oslo")
+    if is_grouped:
+        sites.ctl("set domain global --redundancy-label pair --yes")
     sites.push("2.0-bad", {"soakTime": "10s"})
     sites.wait_until(lambda: sites.get_state() == "PAUSED", step_s=10)
     assert "retry the rollout" in sites.ctl("command apply-desired a --wait", code=1).out

@@ -198,7 +198,9 @@ def _get_status_with_freshness(
 
 def _is_listed(state: FederationState, domain_rollout: DomainRollout, status: rollout_pb2.Rollout) -> bool:
     """Returns False for a share without nodes, and for a completed rollout of a deleted or unstaged policy."""
-    if not (domain_rollout.is_owner or has_nodes(state, domain_rollout)):
+    # An unstaged policy counts no nodes.
+    is_paused_edit = status.state == rollout_pb2.ROLLOUT_STATE_PAUSED and not status.HasField("strategy")
+    if not (domain_rollout.is_owner or is_paused_edit or has_nodes(state, domain_rollout)):
         return False
     return not status.complete or (
         status.HasField("strategy") and exists(state, domain_rollout.owner, domain_rollout.subject)

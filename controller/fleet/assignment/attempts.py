@@ -107,7 +107,7 @@ def _is_failure_of(node: AssignedNode, name: str, update: node_pb2.ComponentUpda
         receipt_ms, link = hlc_to_ms(report.hlc), LINK_STATE.read(view, node.domain, node.subject)
         offset_ms = receipt_ms - report.body().report_time.ToMilliseconds()
         # A replayed report looks like a clock that is behind, and must not revive a failure from before a retry.
-        is_live = link is not None and link.mode == Mode.LIVE and link.since.ToMilliseconds() < receipt_ms
+        is_live = link is not None and link.mode == Mode.LIVE.value and link.since.ToMilliseconds() < receipt_ms
         failure_ms += offset_ms if is_live or not brake.follows_retry else min(offset_ms, 0)
     if name in node.declaration.override.components:
         override = view.winner(Key(node.domain, node.subject, DESIRED_STATE))

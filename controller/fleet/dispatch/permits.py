@@ -99,10 +99,12 @@ def restrict_to_permit(node: AssignedNode, config: action_pb2.ResolvedConfig, of
         if offer.step is not None:
             edited_names.difference_update(names := config.components.keys() & set(offer.components or ()))
             changes |= dict.fromkeys(names if offer.stage is Stage.RECORDED else (), _digest_step(offer.step))
-    # Only a new step repeats a failed one. A permit for its spec would hold up the partners for nothing.
+    # Only a new step repeats a failed one. A permit for its spec would hold up the partners for nothing. Under a
+    # command's permit, the node gets the spec anyway, so that `apply-desired` can report the failure.
     for name in edited_names & find_failed_components(node).keys():
         edited_names.remove(name)
-        del config.components[name]
+        if not permit.command_ids:
+            del config.components[name]
     differing_names = find_differing_components(node, edited_names)
     unapplied_names = node.unapplied_components() if edited_names else set()
     spec = NODE_SPEC.read(node.state_view, node.domain, node.subject) or node_pb2.NodeSpec()

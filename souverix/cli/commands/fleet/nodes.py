@@ -191,8 +191,8 @@ def get_nodes(session: Session, name: str, **option_values: Any) -> None:
     columns = {**NODES.columns, **_build_wait_column(option_values)}
     if name and not NODES.is_single_watch(option_values, "as_of_time"):
         get_request = node_pb2.GetNodeRequest(name=name, as_of_time=option_values["as_of_time"])
-        reply = _fetch_without_stale_policies(session, get_request, lambda: session.connection.call(get_request))
-        present_rows(session, reply, columns, [reply.node])
+        found = _fetch_without_stale_policies(session, get_request, lambda: session.connection.call(get_request))
+        present_rows(session, found, columns, [found.node])
         return
     if option_values["group_by"]:
         _show_node_counts(session, option_values)
