@@ -31,7 +31,11 @@ from federation.events.aspects import DESIRED_STATE, EXISTENCE
 from federation.events.identifiers import Key
 from souverix.component_versions import is_downgrade
 from souverix.internal.v1.records_pb2 import PEER_LINK_STATE_UP
+from souverix.v1 import node_pb2
 from souverix.v1.node_pb2 import ComponentState, ComponentUpdate
+
+#: The states of an update that has left the component with its earlier values.
+_REVERTED = (node_pb2.UPDATE_STATE_ROLLED_BACK, node_pb2.UPDATE_STATE_FAILED, node_pb2.UPDATE_STATE_INTERRUPTED)
 
 
 class _RunningValue(NamedTuple):
@@ -91,7 +95,9 @@ def _find_foreign_receipt_ms(node: AssignedNode, running: _RunningValue) -> int 
     creations = view.siblings(Key(domain, subject, EXISTENCE))
     create_ms: int = max((write.body().time.ToMilliseconds() for write in creations), default=0)
     updates = [
-        item for item in node.report.get_component_state(running.field.component).updates if running.get_target(item)
+        item
+        for item in node.report.get_component_state(running.field.component).updates
+        if running.get_target(item) and not (item.state in _REVERTED and item.start_time.ToMilliseconds() < create_ms)
     ]
     if repeats := list(takewhile(lambda update: running.get_target(update) == running.value, updates)):
         start_ms: int = repeats[-1].start_time.ToMilliseconds()
