@@ -7,7 +7,8 @@ import numpy as np
 
 from controller.features.rollouts.engine import find_policies_behind
 from controller.features.rollouts.nodes import RolloutNodes
-from controller.features.rollouts.rollout import read_rollout, read_rollout_record
+from controller.features.rollouts.rollout import Rollout, read_rollout, read_rollout_record
+from controller.features.rollouts.verdict import count_open_waves
 from controller.features.rollouts.waits import explain_turn
 from controller.features.rollouts.waves import Rows
 from controller.fleet.gate.case import Wait
@@ -74,11 +75,20 @@ def find_turns(state: FederationState, columns: NodeColumns, rows: Rows, now_ms:
             selection = RolloutNodes(state, rollout).select(snapshot, np.array(member_rows))
         except InvalidWrite:  # The filter was written by a newer version of Souverix.
             continue
-        # Only all of a domain's nodes can tell which of its waves are open.
-        selection = selection._replace(open_wave_count=MAX_WAVES + 1)
+        selection = selection._replace(open_wave_count=_read_open_wave_count(state, rollout))
         for index in np.flatnonzero(selection.flag_mask("is_behind")).tolist():
             turns[int(selection.rows[index])][domain_rollout.name] = explain_turn(rollout, selection, index)
     return list(turns.values())
+
+
+def _read_open_wave_count(state: FederationState, rollout: Rollout) -> int:
+    """Returns `count_open_waves` for all of a domain's nodes, from its record. That also counts subdomains, if any."""
+    domain = rollout.domain_rollout.domain
+    record = read_rollout_record(state, rollout.domain_rollout, domain)
+    if rollout.skips_waves or state.authority.list_children(domain) or not rollout.matches_record(record):
+        return MAX_WAVES + 1
+    waiting_counts = [sum(wait.node_count for wait in record.waits if wait.wave == wave) for wave in range(MAX_WAVES)]
+    return count_open_waves(rollout.strategy, record.waves, waiting_counts) or MAX_WAVES + 1
 
 
 def _list_open_jobs(state: FederationState, domain: str) -> list[tuple[str, str]]:

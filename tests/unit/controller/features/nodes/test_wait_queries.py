@@ -1,6 +1,7 @@
 """Lists and counts of nodes give the reasons to wait that GetNode gives."""
 
 from collections import Counter
+from functools import partial
 from typing import Any
 from unittest.mock import patch
 
@@ -12,13 +13,17 @@ from controller.fleet.gate.rules import Gate
 from controller.scheduling.steady_clock import utc_now
 from souverix.v1 import command_pb2, drift_pb2, job_pb2, node_pb2, policy_pb2
 from tests.support.builders.components import app
+from tests.unit.controller.features.lifecycle.node_steps import submit
 from tests.unit.controller.features.rollouts.rollout_steps import (
     CANARY,
     add_nodes,
+    report_update_success,
     set_constraints,
     set_node_override,
     start_job,
     start_rollout,
+    step_state,
+    write_link_state,
 )
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import expect_rpc_error
@@ -186,3 +191,17 @@ async def test_get_node_does_not_read_the_commands_of_other_nodes(root: Controll
 
     assert (len(node.waits), read.call_count) == (1, 1)
     assert len((await root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n2"))).node.waits) == 3
+
+
+async def test_a_node_that_waits_for_an_earlier_wave_of_its_domain_does_not_blame_the_budget(root: Controller) -> None:
+    await add_nodes(root, "canary")
+    await add_nodes(root, "late-canary", "n1", is_live=False)
+    await start_rollout(root, waves=[{"node_filter": "id = canary OR id = late-canary"}], max_unavailable=3)
+    await report_update_success(root, "canary")
+    await root.clock.advance(seconds=10)
+    await submit(root, *(partial(write_link_state, node=node) for node in ("late-canary", "n1")))
+    await root.clock.advance(seconds=5)
+    assert step_state(root, "late-canary"), "set-up: the late canary has not started"
+    assert not step_state(root, "n1"), "set-up: n1 does not wait"
+
+    assert "n1" not in await list_ids(root, filter="waiting:SLOT")
