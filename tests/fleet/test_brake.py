@@ -265,3 +265,58 @@ def test_the_fix_of_another_policy_or_an_override_passes_the_brake(sites: Sites)
     sites.push("2.1", None)
 
     sites.wait_until(lambda: late.versions == ["2.1"], timeout_s=40)
+
+
+def brake_a_release(sites: Sites) -> tuple[list[Daemon], Daemon]:
+    """Returns the nodes that have failed, and an offline node."""
+    early = [sites.add_node(name) for name in ("n1", "n2")]
+    [late] = add_offline_nodes(sites, sites.fleet.root, "late")
+    sites.push("2.0-bad", None)
+    fail_on(sites, early, "2.0-bad")
+    assert sites.fleet.root.attention("ROLLOUT_BLOCKED")
+    return early, late
+
+
+def test_a_fix_with_a_strategy_does_not_release_the_braked_baseline(sites: Sites) -> None:
+    _, late = brake_a_release(sites)
+    sites.push("2.1", {"maxUnavailable": 1, "soakTime": "120s", "waves": [{"nodeFilter": "id = n1"}]})
+
+    late.host.start()
+    sites.wait(45)
+
+    assert "2.0-bad" not in late.versions
+
+
+def test_the_step_of_another_policy_does_not_deliver_a_braked_change(sites: Sites) -> None:
+    _, late = brake_a_release(sites)
+    late.host.start()
+    sites.wait(20)
+    assert not late.versions
+
+    sites.ctl("create policy global/routes --config sip:route=new --max-unavailable 3 --soak-time 10s --yes")
+    sites.wait(120)
+
+    assert "2.0-bad" not in late.versions
+
+
+def test_a_brake_holds_a_node_that_already_has_the_values_of_the_newest_policy(sites: Sites) -> None:
+    root = sites.fleet.root
+    *early, late = (sites.add_node(name) for name in ("n1", "n2", "n3"))
+    root.ctl("create policy global/routes --config sip:route=old --yes")
+    sites.wait(40)
+    late.host.stop()
+    for node in early:
+        node.has_calls = True
+    sites.push("2.0-bad", None)
+    sites.wait(2)
+    root.ctl("set policy global/routes --config exporter:port=1 --yes")  # Leaves sip alone.
+    sites.wait(2)
+    for node in early:
+        node.has_calls = False
+    fail_on(sites, early, "2.0-bad")
+    assert root.attention("ROLLOUT_BLOCKED")
+
+    late.host.start()
+    sites.wait(45)
+
+    assert "2.0-bad" not in late.versions

@@ -256,3 +256,110 @@ def test_held_labels_do_not_add_a_node_to_a_job(sites: Sites, monkeypatch: pytes
     sites.wait(30)
 
     assert not node.restarts
+
+
+def complete_2_0(sites: Sites, strategy: dict[str, object], *nodes: Daemon) -> None:
+    sites.start(strategy)
+    sites.push("2.0", strategy)
+    sites.wait_until(lambda: all(n.version == "2.0" for n in nodes) and sites.get_state() == "COMPLETED", step_s=10)
+
+
+def test_a_node_does_not_install_a_promoted_undo_after_its_abort(sites: Sites) -> None:
+    node = sites.add_node("lab")
+    complete_2_0(sites, LAB_FIRST, node)
+    node.has_calls = True
+    sites.ctl("rollout undo global/sip --yes")
+    sites.wait(5)
+    sites.ctl("rollout promote global/sip --yes")
+    sites.wait(5)
+
+    sites.ctl("rollout abort global/sip")
+    sites.wait(20)
+    node.has_calls = False
+    sites.wait(60)
+
+    assert node.versions == ["2.0"], sites.get_state()
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_an_abort_of_a_second_edit_returns_the_canary_to_the_undo(sites: Sites, is_paused: bool) -> None:
+    lab, other = sites.add_node("lab"), sites.add_node("n1")
+    complete_2_0(sites, LAB_FIRST | {"maxUnavailable": 2}, lab, other)
+    other.has_calls = True  # Keeps the undo and 3.0 from becoming stable.
+    sites.ctl("rollout undo global/sip --yes")
+    sites.wait_until(lambda: lab.version == "1.0")
+    sites.wait(40)
+    sites.ctl("set policy global/sip --version sip=3.0 --yes")
+    sites.wait_until(lambda: lab.version == "3.0")
+    sites.wait(40)
+    if is_paused:
+        sites.ctl("rollout pause global/sip")
+    lab.host.stop()  # The canary misses the second edit.
+    sites.wait(5)
+    sites.ctl("set policy global/sip --config sip:log=debug --yes")
+
+    sites.ctl("rollout abort global/sip")
+    lab.host.start()
+    sites.wait(200)
+
+    assert lab.versions == ["2.0", "1.0", "3.0", "1.0"]
+
+
+def test_an_urgent_rollback_during_an_undo_installs_nothing_new_in_a_freeze(sites: Sites) -> None:
+    """The undo has not reached the canary, which goes from 2.0 to 3.0."""
+    node = sites.add_node("lab")
+    complete_2_0(sites, LAB_FIRST, node)
+    node.has_calls = True
+    sites.ctl("rollout undo global/sip --yes")
+    sites.wait(5)
+    sites.ctl("set policy global/sip --version sip=3.0 --soak-time 120s --yes")
+    sites.wait(10)
+    node.has_calls = False
+    sites.wait_until(lambda: node.version == "3.0" and node.is_up)
+    assert node.versions == ["2.0", "3.0"], "set-up"
+    freeze(sites)
+
+    sites.ctl("rollout abort global/sip")
+    sites.wait(60)
+
+    assert "1.0" not in node.versions
+
+
+def test_a_rollback_does_not_install_a_paused_undo(sites: Sites) -> None:
+    lab, other = sites.add_node("lab"), sites.add_node("n1")
+    complete_2_0(sites, LAB_FIRST | {"maxUnavailable": 2}, lab, other)
+    first = min(revision["id"] for revision in sites.ctl("rollout history global/sip -o json").json["revisions"])
+    other.has_calls = True  # Keeps 3.0 from becoming stable.
+    sites.ctl("set policy global/sip --version sip=3.0 --yes")
+    sites.wait_until(lambda: lab.version == "3.0")
+    sites.wait(40)
+    lab.host.stop()
+    sites.wait(5)
+    sites.ctl("rollout abort global/sip")
+    sites.ctl(f"rollout undo global/sip --to-revision {first} --yes")
+    sites.ctl("rollout pause global/sip")
+
+    lab.host.start()
+    sites.wait(100)
+
+    assert "1.0" not in lab.versions, sites.get_state()
+
+
+def test_a_node_that_has_rolled_back_is_not_downgraded_by_a_site_that_lags(sites: Sites) -> None:
+    root, island = sites.fleet.root, sites.fleet.add_air_gapped_controller("island")
+    node = sites.add_node("n1", sites.fleet.add_controller("zone"))
+    root.ctl("create policy global/sip --version sip=1.0 --yes")
+    root.send_bundle(island)
+    root.ctl("set policy global/sip --version sip=2.0 --yes")
+    sites.wait_until(lambda: node.version == "2.0" and node.is_up)
+    sites.wait(30)
+    root.ctl("set policy global/sip --version sip=3.0-bad --yes")
+    sites.wait_until(lambda: node.versions == ["2.0", "3.0-bad", "2.0"] and node.is_up)
+    root.ctl("rollout undo global/sip --yes")
+    sites.wait(30)
+    root.ctl("set placement n1 --domain island")
+
+    rejoin(node, island)
+    sites.wait(60)
+
+    assert "1.0" not in node.versions

@@ -156,7 +156,7 @@ class Assignments:
 
     @cached_property
     def brakes(self) -> dict[str, Brake]:
-        """The brake of each unstaged policy, engaged or not."""
+        """The brake of each policy that has a baseline, engaged or not."""
         brakes = ((name, read_brake(self.state_view, history)) for name, history in self.histories.items())
         return {name: brake for name, brake in brakes if brake}
 

@@ -69,9 +69,9 @@ def find_attributed_policy(node: AssignedNode, name: str) -> str:
     """Returns the unstaged policy to which the change of a component is attributed, or an empty string."""
     histories = node.assignments.histories
     candidates = sorted(
-        (history.current.time_ms, policy)
+        (history.baseline.time_ms, policy)
         for policy, history in histories.items()
-        if history.current and not history.is_staged
+        if history.baseline and node.pinned_revision(policy) == history.baseline.id
     )
     return next((policy for _, policy in reversed(candidates) if list_other_specs(node, policy, name, {})), "")
 

@@ -49,13 +49,16 @@ def choose_first_revision(history: PolicyHistory) -> Revision | None:
 def choose_rollback(history: PolicyHistory, aborted: Revision, previous_id: str) -> str:
     """Returns the ID of the revision for a node whose pinned revision was aborted, or an empty string for none.
 
-    This is the stable revision, or its undo. The abort of a merge must not undo a side's change as well, so the node
-    then returns to the revision that it ran before, `previous_id`, if that one is ahead of the stable revision.
+    This is the stable revision, or its undo if the revision that the node ran before, `previous_id`, had that undo. The
+    abort of a merge must not undo a side's change as well, so the node then returns to `previous_id`, if that is ahead
+    of the stable revision.
     """
-    previous = history.find(previous_id) if aborted.branches else None
-    if previous and previous.is_approved and not previous.is_aborted and history.is_ahead(previous, history.stable):
+    previous, first = history.find(previous_id), choose_first_revision(history)
+    is_usable = aborted.branches and previous and previous.is_approved and not previous.is_aborted
+    if previous and is_usable and history.is_ahead(previous, history.stable):
         return previous.id
-    return id_or_empty(choose_first_revision(history))
+    # A rollback can ignore freezes, pauses and waves, so it must not bring a node the undo for the first time.
+    return id_or_empty(history.stable if previous and first and history.is_older(previous, first) else first)
 
 
 def id_or_empty(revision: Revision | None) -> str:

@@ -225,18 +225,28 @@ def _build_stop_wait(case: Case, reason: drift_pb2.WaitReason, decisions: Decisi
 
 def check_brake(case: Case) -> Iterator[Wait]:
     """See `controller/fleet/assignment/attempts.py`. A failed node keeps its spec, for `apply-desired`."""
-    node = case.node
-    for policy, brake in node.assignments.engaged_brakes.items():
+    node, change, assignments = case.node, case.change, case.node.assignments
+    if not assignments.engaged_brakes.keys() - {change.source}:
+        return
+    pins = {change.source: change.revision} if case.is_next_step else {}
+    # The failing value can come from another policy than the one to which the change is attributed.
+    lacking_names = {
+        name
+        for policy, brake in assignments.brakes.items()
+        if policy != change.source and node.pinned_revision(policy) == brake.rollout.revision
+        for name in find_lacking_components(node, policy, change.components or (), pins)
+    }
+    for policy, brake in assignments.engaged_brakes.items():
         names = [
             expected.name
-            for expected in node.expected_components(
-                node.rendered, find_lacking_components(node, policy, case.change.components or (), {})
-            )
+            for expected in node.expected_components(node.rendered, lacking_names)
             if find_attributed_policy(node, expected.name) == policy and not node.report.has_failed_to_reach(expected)
         ]
         message = f"{policy} is braked in {brake.domain}: "
         message += brake.reason if brake.domain == node.domain else "it has failed on most nodes that tried it"
-        yield from _limit_to(case, Wait(drift_pb2.WAIT_REASON_BRAKE, message, remedy=brake.remedy), names)
+        remedy = "" if policy in assignments.staged else brake.remedy
+        if policy != change.source:
+            yield from _limit_to(case, Wait(drift_pb2.WAIT_REASON_BRAKE, message, remedy=remedy), names)
 
 
 def check_replacement(case: Case) -> Iterator[Wait]:

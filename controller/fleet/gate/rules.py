@@ -109,9 +109,9 @@ RULES: Final[dict[drift_pb2.WaitReason, Rule]] = {
     ),
     drift_pb2.WAIT_REASON_BRAKE: Rule(
         checks.check_brake,
-        frozenset({_K.EDIT}),
-        Stage.PROPOSED,
-        StepEffect.NONE,
+        frozenset({_K.STEP, _K.EDIT}),
+        Stage.RECORDED,
+        StepEffect.WITHDRAWS,
         "The change of a policy without a strategy has failed on most of the controller's nodes that tried it.",
         "`rollout retry`, or a new revision",
         (aspects.DESIRED_STATE, aspects.ACTUAL_STATE),

@@ -46,8 +46,11 @@ class Brake(NamedTuple):
 
 
 def read_brake(state_view: StateView, history: PolicyHistory) -> Brake | None:
-    """Returns the brake that applies to the nodes of `history.domain`, or None unless the policy is unstaged."""
-    if (revision := history.current) is None or revision.is_staged:
+    """Returns the brake that applies to the nodes of `history.domain`, or None if the policy has no baseline.
+
+    A later revision with a strategy leaves the brake in place, because nodes get the baseline until their wave.
+    """
+    if (revision := history.baseline) is None:
         return None
     tree = get_authority_table(state_view)
     served_domain = tree.find_domain_served_by(next(iter(tree.controllers_on_path(history.domain)), ""))
@@ -65,8 +68,8 @@ def read_brake(state_view: StateView, history: PolicyHistory) -> Brake | None:
 
 
 def read_engaged_brake(state_view: StateView, history: PolicyHistory) -> Brake | None:
-    """Like `read_brake`, but returns None unless the brake is engaged."""
-    brake = read_brake(state_view, history)
+    """Like `read_brake`, but returns None unless the brake is engaged, and its revision is still the current one."""
+    brake = None if history.is_staged else read_brake(state_view, history)
     return brake if brake and brake.engaged_ms is not None else None
 
 

@@ -279,16 +279,19 @@ class PolicyHistory:
         undos = {content for other, content in newer if other.is_undo} - new_contents
         # An abort returns all nodes to the target, unless an undo of it was still going on.
         is_restored = self.target is not self.offered and self.target is self.revisions[position]
+        aborted_contents = set[bytes]()
         for other, content in newer:
+            if other.is_aborted:
+                aborted_contents.add(content)  # The abort of a retry or a promotion also ends the undo that it repeats.
             if other.is_aborted or other.is_loser or other.is_sidelined or other.id in revision.concurrent_ids:
                 continue
             if not other.is_approved:
                 if other is self.latest and content != own and content in undos:
                     return other
-            elif content == own or (is_restored and other.decisions.is_paused):
+            elif content == own:
                 return None
-            elif content in undos or content in reverts:
-                return other
+            elif (content in undos or content in reverts) and content not in aborted_contents:
+                return None if is_restored and other.decisions.is_paused else other
         return None
 
     def is_ahead_of_target(self, revision: Revision) -> bool:
@@ -428,7 +431,7 @@ def _build_history(state_view: StateView, owner: str, policy: str, domain: str) 
         spec.strategy.CopyFrom(revisions[0].spec.strategy)
     site = find_site(get_authority_table(state_view), owner, domain)
     history = PolicyHistory(owner, policy, domain, spec or PolicySpec(), is_live, index, revisions, site)
-    return _hold_target_for_merge(_pause_undone_target(history))
+    return _hold_target_for_merge(_pause_undone_target(_abort_edits_since_undo(history)))
 
 
 def _add_concurrency(
@@ -462,6 +465,22 @@ def _hold_target_for_merge(history: PolicyHistory) -> PolicyHistory:
         replace(revision, is_held_for_merge=True) if revision is history.target and revision.is_staged else revision
         for revision in history.revisions
     )
+    return replace(history, revisions=tuple(revisions))
+
+
+def _abort_edits_since_undo(history: PolicyHistory) -> PolicyHistory:
+    """Extends an abort to the unfinished edits that followed an undo, so that their nodes return to the undo.
+
+    Without an undo, those nodes simply return to the target.
+    """
+    aborted, target = history.offered, history.target
+    if not (aborted and aborted.is_aborted and target) or aborted.branches or not (undo := history.find_undo(target)):
+        return history
+    revisions = list(history.revisions)
+    for position in range(revisions.index(aborted) + 1, revisions.index(undo)):
+        decisions = revisions[position].decisions
+        stops = (*decisions.stops, *aborted.decisions.stops)
+        revisions[position] = replace(revisions[position], decisions=decisions._replace(stops=stops))
     return replace(history, revisions=tuple(revisions))
 
 

@@ -256,7 +256,9 @@ class Checks:
         if step.id != last.id:
             self._check_soak_kept(last, step)
         stable = new.assignments.histories[name].stable
-        is_rollback_target = revision.is_stable or (stable is not None and self.undoes(policy, revision.id, stable.id))
+        had_undo = not last.previous_revision or parse_generation(last.previous_revision) >= revision.generation
+        is_undo = stable is not None and self.undoes(policy, revision.id, stable.id)
+        is_rollback_target = revision.is_stable or (is_undo and had_undo)
         if self._rollouts.may_be_aborted(name, old.pinned_revision(name)) and is_rollback_target:
             return
         described = f"{node.name} gets {name} {revision.id}"

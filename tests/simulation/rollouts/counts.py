@@ -151,13 +151,16 @@ class RolloutCounts:
         return bool(is_aborted and merge and merge.parents and pinned and pinned.writes < merge.writes)
 
     def _keeps_undo(self, twin: Twin) -> bool:
-        """Returns whether a node has a revision from after the undo of the revision to which an abort would return."""
+        """Returns whether a node has a revision up to the undo of the revision to which an abort would return."""
         status, pinned = self._status, twin.pins.get(self._policy, "")
         if status.state != rollout_pb2.ROLLOUT_STATE_ABORTED or not (pinned and status.target_revision):
             return False
         edits, undoes = self._rollouts.edits[self._policy], self._rollouts.checks.undoes
-        is_undone = any(undoes(self._policy, revision, status.target_revision) for revision in edits)
-        return is_undone and edits[pinned].time_ms > edits[status.target_revision].time_ms
+        return any(
+            edits[status.target_revision].time_ms <= edits[pinned].time_ms <= edit.time_ms
+            for revision, edit in edits.items()
+            if undoes(self._policy, revision, status.target_revision)
+        )
 
     def _runs_target(self, twin: Twin) -> bool:
         """Returns whether a node runs the assigned values of the target's components."""

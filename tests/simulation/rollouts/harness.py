@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.restore_holds import read_restore_hold
 from controller.fleet.assignment.restore_review import find_last_hold_hlc, lift_hold
+from controller.fleet.revisions.decisions import parse_generation
 from controller.fleet.revisions.history import PolicyHistory
 from controller.fleet.state_view import StateView, find_node_placement, get_authority_table
 from controller.fleet.twin.drift import NodeDrift
@@ -158,8 +159,15 @@ class Rollouts:
 
     def may_be_aborted(self, policy: str, revision: str) -> bool:
         """Returns whether an abort can apply to a revision of the policy with a resource name."""
-        edits = next((edits for other, edits in self.edits.items() if other.name == policy), {})
-        return revision in edits and edits[revision].may_be_aborted
+        own, edits = next(((other, edits) for other, edits in self.edits.items() if other.name == policy), (None, {}))
+        if own is None or revision not in edits:
+            return False
+        # An abort extends to the earlier edits since an undo.
+        earlier = [other for other in edits if parse_generation(other) < parse_generation(revision)]
+        return edits[revision].may_be_aborted or (
+            any(edit.may_be_aborted for other, edit in edits.items() if other not in earlier)
+            and any(self.checks.undoes(own, undo, undone) for undo in earlier for undone in earlier)
+        )
 
     # Events.
 

@@ -40,6 +40,7 @@ class Postponements:
             restriction = "freeze"
 
         node.set_busy(True)
+        before = self._count_changes()
         self._request(change)
         rollouts.advance(self._world.rng.choice((0, 2, 4, 12)))
         lift = self._restrict(restriction)
@@ -51,7 +52,6 @@ class Postponements:
             self._world.idle_ms += NOTICE_MINUTES * MINUTE_MS
             rollouts.settle()
 
-        before = self._count_changes()
         node.set_busy(False)
         rollouts.settle()
         is_allowed = (change, restriction) == ("restart", "maintenance")

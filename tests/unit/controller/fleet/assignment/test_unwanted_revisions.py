@@ -160,3 +160,25 @@ def test_a_step_of_another_policy_does_not_carry_an_undone_version() -> None:
     assert site.step("routes") is StartResult.NOTHING
     site.step()
     assert site.step("routes") is StartResult.TOOK_SLOT
+
+
+@pytest.mark.parametrize("repeat", ["RETRY", "PROMOTE"])
+def test_the_abort_of_a_repeated_undo_ends_the_undo(repeat: str) -> None:
+    site = site_after(V1, V2)
+    for action in ("UNDO", repeat, "ABORT"):
+        site.control(action)
+    site.join()
+    assert site.delivered() == V2
+
+
+def test_an_abort_during_an_undo_rolls_back_the_revisions_between_them() -> None:
+    site = site_after(V1, V2)
+    site.join()
+    site.report(V2)
+    site.control("UNDO")
+    site.edit(V3)
+    site.step()
+    site.report(V3)
+    site.edit({"sip": component_spec("3.0", log="debug")})
+    site.control("ABORT")
+    assert not site.node.holds_target(site.history().name)

@@ -19,7 +19,7 @@ ASSIGNMENT    x    x     x       x       x     x    x    .       .        .     
 APPROVAL      x    x     .       .       .     .    x    .       .        .            .          .
 ABORT         x    x     .       .       .     .    x    .       .        .            .          .
 PAUSE         x    x     .       .       .     x    x    .       .        .            .          .
-BRAKE         .    .     .       .       .     x    .    .       .        .            .          .
+BRAKE         x    .     .       .       .     x    .    .       .        .            .          .
 REPLACEMENT   x    .     .       .       .     x    x    .       .        .            .          .
 SITE_LAG      x    .     .       .       .     x    .    .       .        .            .          .
 RELEASE       x    x     .       .       .     .    .    .       .        .            .          .
