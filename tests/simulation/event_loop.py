@@ -22,19 +22,23 @@ SHORT_TIMER_S = 0.5
 REACTION_MS = (1, 30)
 
 
+#: New values of attributes, by module or class and name.
+type Replacements = Mapping[tuple[object, str], object]
+
+
 class TermLoop(asyncio.AbstractEventLoop):
     """Runs the tasks of a replica's current leadership term. It stalls during a pause, and stops when the term ends.
 
-    `replacements` are further functions to replace while the product's code runs, by module and name.
+    `get_replacements` returns further attributes to replace while the product's code runs.
     """
 
-    def __init__(self, replica: Replica, replacements: Mapping[tuple[object, str], object]) -> None:
+    def __init__(self, replica: Replica, get_replacements: Callable[[], Replacements]) -> None:
         self._replica, self._world, self._token = replica, replica.world, replica.token
-        self._replacements = {
+        self._get_replacements = get_replacements
+        self._own_replacements = {
             (time, "monotonic"): self.time,
             (time, "time_ns"): lambda: replica.controller.wall_ms() * 1_000_000,
             (random, "random"): self._world.rng.random,
-            **replacements,
         }
         self._ready = deque[asyncio.Handle]()
         #: Entries are the due time, a counter that breaks ties, and the timer.
@@ -72,17 +76,18 @@ class TermLoop(asyncio.AbstractEventLoop):
     @contextmanager
     def running(self) -> Iterator[None]:
         """Makes the block see this loop, the controller's clocks, and the world's randomness."""
-        originals = [(module, name, getattr(module, name)) for module, name in self._replacements]
+        replacements = {**self._own_replacements, **self._get_replacements()}
+        originals = [(owner, name, getattr(owner, name)) for owner, name in replacements]
         outer_loop = asyncio._get_running_loop()
         asyncio._set_running_loop(self)
-        for (module, name), replacement in self._replacements.items():
-            setattr(module, name, replacement)
+        for (owner, name), replacement in replacements.items():
+            setattr(owner, name, replacement)
         try:
             yield
         finally:
             asyncio._set_running_loop(outer_loop)
-            for module, name, original in originals:
-                setattr(module, name, original)
+            for owner, name, original in originals:
+                setattr(owner, name, original)
 
     def _wake(self) -> None:
         if not self._is_woken:

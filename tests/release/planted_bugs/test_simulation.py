@@ -85,6 +85,18 @@ NEEDED_FAULTS = {
     "terms-unchecked": "void-since restore",
 }
 
+#: The optional phases of a rollout history, and the invariants that need them. The other fleets leave them out.
+ROLLOUT_PHASES = {
+    "WITH_JOB": {"I28"},
+    "WITH_WAITING_WAVES": {"I37"},
+    "WITH_GROUPS": {"I38"},
+    "WITH_AIR_GAPS": {"I39"},
+    "WITH_LOST_RELEASES": {"I43", "I44"},
+    "WITH_MERGES": {"I46"},
+    "WITH_POSTPONEMENT": {"I47"},
+    "WITH_INTERRUPTED_SOAK": set[str](),
+}
+
 
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", PLANTED)
@@ -97,23 +109,13 @@ def test_planted_bug_is_detected_by_its_invariant(name: str, monkeypatch: pytest
     monkeypatch.setattr("tests.simulation.fleet.SIZES", (3, 4, 4, 5))
     monkeypatch.setattr("tests.simulation.declared_domains.WITH_DECLARED_DOMAINS", float(invariant == "I45"))
     monkeypatch.setattr("tests.simulation.fields.builds.WITH_BUILDS", float(invariant == "I46"))
-    monkeypatch.setattr("tests.simulation.rollouts.play.WITH_MERGES", 1.0)
     if name == "terms-unchecked":
         # Only a transfer that depends on a missing transfer has to wait.
         monkeypatch.setattr("tests.simulation.mix.MAX_TRANSFERS", 60)
         monkeypatch.setattr("tests.simulation.fleet._random_tree", lambda _: [0, 0, 1, 2])
-    if invariant == "I28":
-        monkeypatch.setattr("tests.simulation.rollouts.play.WITH_JOB", 1.0)
-    if invariant == "I37":
-        monkeypatch.setattr("tests.simulation.rollouts.play.WITH_WAITING_WAVES", 1.0)
-    if invariant == "I38":
-        monkeypatch.setattr("tests.simulation.rollouts.play.WITH_GROUPS", 1.0)
-    if invariant == "I39":
-        monkeypatch.setattr("tests.simulation.rollouts.play.WITH_AIR_GAPS", 1.0)
-    if invariant in ("I43", "I44"):
-        monkeypatch.setattr("tests.simulation.rollouts.play.WITH_LOST_RELEASES", 1.0)
+    for phase, invariants in ROLLOUT_PHASES.items():
+        monkeypatch.setattr(f"tests.simulation.rollouts.play.{phase}", float(invariant in invariants))
     if invariant == "I47":
-        monkeypatch.setattr("tests.simulation.rollouts.play.WITH_POSTPONEMENT", 1.0)
         restriction = "closing window" if name == "deadlines-unsent" else "quarantine"
         monkeypatch.setattr("tests.simulation.rollouts.play.RESTRICTIONS", (restriction,))
     play = simulate_disaster if invariant in DISASTER_INVARIANTS else simulate

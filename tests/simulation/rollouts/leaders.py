@@ -23,10 +23,13 @@ from controller.features.rollouts.reconciler import RolloutReconciler
 from controller.fleet.assignment.record import read_assignment
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.twin.node import find_node
+from controller.nodelink import desired_state_sender
 from controller.nodelink.restore_holds import RestoreHoldReconciler
+from controller.readmodel import live_columns
 from controller.readmodel.changes import Changes
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.snapshot import Snapshot
+from controller.replica import reconciler
 from controller.replica.reconciler import PendingWrite, ReconcileResult
 from controller.replica.recovery import StreamRecovery
 from controller.scheduling import throttle
@@ -36,7 +39,7 @@ from federation.events.aspects import DOMAIN_SPEC, NODE_SPEC, PLACEMENT
 from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
 from souverix.telemetry.port import Telemetry
-from tests.simulation.event_loop import TermLoop
+from tests.simulation.event_loop import Replacements, TermLoop
 from tests.simulation.replica import NotLeader, Replica
 from tests.simulation.rollouts.model import Policy
 from tests.simulation.rollouts.nodes import Node
@@ -46,10 +49,15 @@ if TYPE_CHECKING:
     from tests.simulation.rollouts.harness import Rollouts
 
 #: The faults last only seconds, and rollouts must progress during them.
-COMMIT_INTERVAL_DURING_FAULTS_S = 0.05
+_PACE_DURING_FAULTS: Replacements = {
+    (live_columns, "TICK_S"): 0.1,
+    (reconciler, "POLL_INTERVAL_S"): 0.05,
+    (desired_state_sender, "POLL_INTERVAL_S"): 0.05,
+}
+_COMMIT_INTERVAL_DURING_FAULTS_S = 0.02
 
-#: The read model's passes are rarer than in the product, which saves CPU time.
-READ_MODEL_INTERVAL_S = 0.5
+#: Afterwards, the read model's passes are rarer than in the product, which saves CPU time.
+_PACE_AFTER_FAULTS: Replacements = {(throttle, "INTERVAL_S"): 0.5, (throttle, "BURST_PASSES"): 1}
 
 _ROWS_AT_ONCE = 64
 
@@ -60,12 +68,7 @@ class Leader:
     def __init__(self, rollouts: Rollouts, replica: Replica) -> None:
         self.rollouts, self.replica, self.state = rollouts, replica, replica.state
         controller = replica.controller
-        replacements = {
-            (rollout_reconciler, "get_current_freshness"): lambda _: self._reachability,
-            (throttle, "INTERVAL_S"): READ_MODEL_INTERVAL_S,
-            (throttle, "BURST_PASSES"): 1,
-        }
-        self.loop = TermLoop(replica, replacements)
+        self.loop = TermLoop(replica, self._get_replacements)
         self.changes, self.telemetry = Changes(), _FailingTelemetry(self.loop)
         identity = SimpleNamespace(id=controller.name, domain=controller.domain, data_dir=Path("/nonexistent"))
         self.config, self.keys = SimpleNamespace(controller=identity), SimpleNamespace(store=None)
@@ -120,6 +123,10 @@ class Leader:
             while self.nodes.refresh_slice(_ROWS_AT_ONCE):
                 pass
         return Snapshot(self.nodes.columns, self.replica.controller.wall_ms(), {})
+
+    def _get_replacements(self) -> Replacements:
+        pace = _PACE_AFTER_FAULTS if self.rollouts.fleet.healed else _PACE_DURING_FAULTS
+        return {**pace, (rollout_reconciler, "get_current_freshness"): lambda _: self._reachability}
 
     def _has_returned_streams(self) -> bool | None:
         controller = self.replica.controller
@@ -207,7 +214,7 @@ class _ObservedRolloutReconciler(RolloutReconciler):
     @property
     def commit_interval_s(self) -> float:
         is_healed = self.replica.rollouts.fleet.healed
-        return RolloutReconciler.commit_interval_s if is_healed else COMMIT_INTERVAL_DURING_FAULTS_S
+        return RolloutReconciler.commit_interval_s if is_healed else _COMMIT_INTERVAL_DURING_FAULTS_S
 
     async def reconcile(self, key: DomainRollout | str) -> ReconcileResult:
         rollouts, result = self.replica.rollouts, await super().reconcile(key)
