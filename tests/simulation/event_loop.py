@@ -44,7 +44,7 @@ class TermLoop(asyncio.AbstractEventLoop):
         #: Entries are the due time, a counter that breaks ties, and the timer.
         self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
         self._timer_count = self._pending_run_count = 0
-        self._is_woken = False
+        self._is_woken = self._is_closed = False
         self._tasks: list[asyncio.Task[None]] = []
         self._errors: list[BaseException] = []
 
@@ -53,10 +53,15 @@ class TermLoop(asyncio.AbstractEventLoop):
         """Whether all tasks wait for an input, or for a long timer."""
         return not self._pending_run_count
 
-    def start(self, coroutine: Coroutine[Any, Any, None]) -> None:
+    def start(self, run: Callable[..., Coroutine[Any, Any, None]], *arguments: object) -> None:
         """Starts a task that runs for the whole term. Its exception fails the simulation."""
-        self._tasks.append(task := self.create_task(coroutine))
-        task.add_done_callback(asyncio.Task.result)
+
+        # The term can end before the loop first runs, and a coroutine that never starts causes a warning.
+        def create_task() -> None:
+            self._tasks.append(task := self.create_task(run(*arguments)))
+            task.add_done_callback(asyncio.Task.result)
+
+        self.call_soon(create_task)
 
     def fail(self, error: BaseException) -> None:
         """Fails the simulation with an exception that the product has caught."""
@@ -100,7 +105,7 @@ class TermLoop(asyncio.AbstractEventLoop):
 
     def _run(self) -> None:
         self._pending_run_count -= 1
-        if not (self._replica.is_leader and self._replica.token == self._token):
+        if self._is_closed or not (self._replica.is_leader and self._replica.token == self._token):
             return
         self._is_woken = True
         while self.find_next_timer_s() <= self.time():
@@ -117,6 +122,9 @@ class TermLoop(asyncio.AbstractEventLoop):
 
     def time(self) -> float:
         return (self._world.now_ms + self._world.idle_ms) / 1000
+
+    def close(self) -> None:
+        self._is_closed = True
 
     def call_soon(self, callback: Callable[..., object], *arguments: Any, context: Any = None) -> asyncio.Handle:
         self._ready.append(handle := asyncio.Handle(callback, arguments, self, context))

@@ -88,7 +88,7 @@ NEEDED_FAULTS = {
 #: The optional phases of a rollout history, and the invariants that need them. The other fleets leave them out.
 ROLLOUT_PHASES = {
     "WITH_JOB": {"I28"},
-    "WITH_WAITING_WAVES": {"I37"},
+    "WITH_WAITING_WAVES": {"I20", "I37"},
     "WITH_GROUPS": {"I38"},
     "WITH_AIR_GAPS": {"I39"},
     "WITH_LOST_RELEASES": {"I43", "I44"},

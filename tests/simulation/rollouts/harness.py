@@ -173,10 +173,12 @@ class Rollouts:
 
     def note(self, replica: Replica, applied: AppliedCommit | None) -> None:
         """Handles a leader's commit, or its election if `applied` is None."""
-        if applied is None:
-            self.leaders[replica] = Leader(self, replica)
-        else:
-            self.leaders[replica].note(applied)
+        if applied is not None:
+            (leader := self.leaders[replica]).note(applied)
+            if leader.is_blocked == bool(replica.proposal().signing_blocked):
+                return
+            leader.loop.close()
+        self.leaders[replica] = Leader(self, replica)
 
     def tick(self) -> None:
         """Lets the leaders check their timers and links, and an operator look for stray agents."""

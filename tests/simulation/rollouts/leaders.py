@@ -78,10 +78,14 @@ class Leader:
         self.steady_clock = SteadyClock(controller.wall_ms, lambda: round(self.loop.time() * 1000))
         self.steady_clock.follow_parent(replica.parent_ms, StreamRecovery(self._has_returned_streams).is_complete)
         self._reachability = _Reachability(replica)
+        #: Whether the controller cannot sign. It then runs no task that writes, and starts a new term once it can.
+        self.is_blocked = bool(replica.proposal().signing_blocked)
         with self.loop.running():
             self.nodes = LiveColumns(self.state, self.changes)
             self.sessions = NodeSessions(self)
-            self.loop.start(self.nodes.run())
+            self.loop.start(self.nodes.run)
+            if self.is_blocked:
+                return
             for task in (
                 _ObservedRolloutReconciler(self, self._reachability),
                 _ObservedMergeReconciler(self),
@@ -90,9 +94,9 @@ class Leader:
                 LateWriteReconciler(self),
                 self.sessions,
             ):
-                self.loop.start(task.run(_Journal(self, nullcontext)))
+                self.loop.start(task.run, _Journal(self, nullcontext))
             for task in (self.sessions.sender, self.sessions.dispatcher):
-                self.loop.start(task.run(_Journal(self, self._admitting)))
+                self.loop.start(task.run, _Journal(self, self._admitting))
 
     @property
     def is_idle(self) -> bool:
