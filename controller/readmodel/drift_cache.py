@@ -391,6 +391,7 @@ class DomainInputsCache:
             write and len(siblings) > 1 and (write.raw, sorted(sibling.dot for sibling in siblings)),
             *map(id_or_empty, (history.current, history.target, history.stable, history.baseline)),
             id_or_empty(choose_first_revision(history)),
+            id_or_empty(history.find_undo(history.target) if history.target else None),
             history.local_retries,
             bool(history.site),  # A site tests a revision even if it skips its waves elsewhere.
             [

@@ -4,14 +4,15 @@ The check looks at what nodes start, and at the settings that users wrote. It do
 a connected node as soon as its controller has the record and has finished reacting to it. A window or a freeze that the
 controller knew of in advance also binds a node that has since lost its link.
 
-There are three exceptions. After an abort, a component may return to values that it has run. A component that such a
-rollback has left down may be repaired. And a user's own restart is allowed during a maintenance.
+There are two exceptions. A step that leaves an aborted revision may return a component to values that it has run, or
+repair one that is down. A user's own restart is allowed during a maintenance.
 """
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from controller.fleet.assignment.record import get_replaced_revision
 from tests.simulation.rollouts.model import VERSION, find_service_stop, is_restricted
 from tests.simulation.rollouts.nodes import Node, Update
 from tests.simulation.world import require
@@ -42,10 +43,8 @@ class Restrictions:
     def update_started(self, node: Node, update: Update) -> None:
         """Checks an update that is past the hook."""
         may_be_rollback = any(
-            edit.was_aborted
-            for policy, edits in self._rollouts.edits.items()
-            if update.step.startswith(f"{policy.name}/")
-            for edit in edits.values()
+            step.id == update.step and self._rollouts.may_be_aborted(step.source, get_replaced_revision(step))
+            for step in node.open_steps
         )
         is_exempt = may_be_rollback and all(
             node.components[name].is_down or values == {VERSION: 0} or (name, values) in node.restarts
