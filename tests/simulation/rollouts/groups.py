@@ -57,11 +57,17 @@ class Groups:
         self._repairs: set[Node] = set()
 
     @contextmanager
-    def admitting(self, proposal: Proposal, domain: str, names: Iterable[str]) -> Iterator[None]:
-        """Checks the steps and permits that the block drafts for the named nodes."""
+    def admitting(
+        self, proposal: Proposal, domain: str, names: Iterable[str], *, is_permit: bool = False
+    ) -> Iterator[None]:
+        """Checks the steps or permits that the block drafts for the named nodes.
+
+        A step that has not reached its node stops further steps, but no permit. Otherwise, the steps that a remote
+        master-of-record has proposed for both members would wait for each other.
+        """
         nodes = self._rollouts.nodes
         groups = {node: group for node in nodes.values() if (group := _find_group(proposal, domain, node))}
-        members = {node: _read_member(proposal, domain, node) for node in groups}
+        members = {node: _read_member(proposal, domain, node, counts_proposals=not is_permit) for node in groups}
         before = {
             node: _list_admissions(proposal, domain, node) for node in map(nodes.__getitem__, names) if node in groups
         }
@@ -144,11 +150,19 @@ def _is_missing(component: Component) -> bool:
     return component.is_down or component.values[VERSION] == REMOVED
 
 
-def _read_member(state_view: StateView, domain: str, node: Node) -> _Member:
+def _read_member(state_view: StateView, domain: str, node: Node, *, counts_proposals: bool = True) -> _Member:
     link = LINK_STATE.read(state_view, domain, node.subject) or connectivity_pb2.LinkState()
     components = (ACTUAL_STATE.read(state_view, domain, node.subject) or node_pb2.ActualState()).components
     update_states = [update.state for component in components for update in component.updates[:1]]
-    phases = {StepPhase(step.state) for step in read_assignment(state_view, domain, node.subject).steps}
+    received_ids = {update.attempt for component in components for update in component.updates}
+    phases = {
+        StepPhase(step.state)
+        for step in read_assignment(state_view, domain, node.subject).steps
+        if counts_proposals
+        or step.state != StepPhase.UPDATING.value
+        or step.id in received_ids
+        or step.command_id in node.commands.runs
+    }
     return _Member(
         is_live=link.mode == connectivity_pb2.CONNECTIVITY_MODE_LIVE and bool(components),
         is_changing=node_pb2.UPDATE_STATE_APPLYING in update_states

@@ -138,7 +138,8 @@ class Leader:
         return controller.parent is None or (uplink.session.has_recovered_events if uplink else None)
 
     def _admitting(self, proposal: Proposal) -> AbstractContextManager[None]:
-        return self.rollouts.groups.admitting(proposal, self.replica.controller.domain, self.rollouts.nodes)
+        domain = self.replica.controller.domain
+        return self.rollouts.groups.admitting(proposal, domain, self.rollouts.nodes, is_permit=True)
 
 
 class _Journal:
