@@ -111,7 +111,7 @@ class TermLoop(asyncio.AbstractEventLoop):
         while self.find_next_timer_s() <= self.time():
             self._ready.append(heapq.heappop(self._timers)[2])
         with self.running():
-            while self._ready and not self._errors:
+            while self._ready:
                 if not (handle := self._ready.popleft()).cancelled():
                     handle._run()
         self._is_woken = False

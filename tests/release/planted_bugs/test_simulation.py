@@ -22,6 +22,7 @@ FIRST_SEEDS = {
     "completed-without-offline": 13,
     "deletions-hide-changes": 79,
     "detours-open": 10,
+    "empty-canary-skipped": 14,
     "end-not-awaited": 12,
     "epochs-across-chains": 3,
     "failed-nodes-vanish": 7,
@@ -32,12 +33,12 @@ FIRST_SEEDS = {
     "late-zones-not-retired": 14,
     "later-wins": 22,
     "leftovers-delivered": 18,
-    "lost-writes-undone": 4,
+    "lost-writes-undone": 15,
     "master-always-wins": 41,
     "never-repaired": 7,
     "no-way-back-ignored": 3,
     "no-way-is-doubt": 87,
-    "nodes-fall-to-winner": 166,
+    "nodes-fall-to-winner": 352,
     "not-reappended": 317,
     "old-keys-good": 122,
     "old-versions-return": 273,
@@ -100,8 +101,8 @@ NEEDED_FAULTS = {
 
 #: The optional phases of a rollout history, and the invariants that need them. The other fleets leave them out.
 ROLLOUT_PHASES = {
-    "WITH_JOB": {"I28"},
-    "WITH_WAITING_WAVES": {"I20", "I37"},
+    "WITH_JOB": {"I20", "I28"},
+    "WITH_WAITING_WAVES": {"I37"},
     "WITH_GROUPS": {"I38"},
     "WITH_AIR_GAPS": {"I39"},
     "WITH_LOST_RELEASES": {"I43", "I44"},
