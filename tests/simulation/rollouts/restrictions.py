@@ -4,8 +4,8 @@ The check looks at what nodes start, and at the settings that users wrote. It do
 a connected node as soon as its controller has the record and has finished reacting to it. A window or a freeze that the
 controller knew of in advance also binds a node that has since lost its link.
 
-There are two exceptions. A step that leaves an aborted revision may return a component to values that it has run, or
-repair one that is down. A user's own restart is allowed during a maintenance.
+There are two exceptions. An urgent rollback from an aborted revision may return a component to values that it has run.
+A user's own restart is allowed during a maintenance.
 """
 
 from collections.abc import Iterator
@@ -43,12 +43,13 @@ class Restrictions:
     def update_started(self, node: Node, update: Update) -> None:
         """Checks an update that is past the hook."""
         may_be_rollback = any(
-            step.id == update.step and self._rollouts.may_be_aborted(step.source, get_replaced_revision(step))
+            step.id == update.step
+            and step.is_urgent
+            and self._rollouts.may_be_aborted(step.source, get_replaced_revision(step))
             for step in node.open_steps
         )
         is_exempt = may_be_rollback and all(
-            node.components[name].is_down or values == {VERSION: 0} or (name, values) in node.restarts
-            for name, values in update.targets.items()
+            values == {VERSION: 0} or (name, values) in node.restarts for name, values in update.targets.items()
         )
         if not is_exempt:
             self._check(node, str(update.targets), ("quarantine", "maintenance"))
