@@ -38,6 +38,7 @@ from tests.simulation.rollouts.model import (
     Values,
     crosses_irreversible_reason,
     find_lead,
+    is_stopped,
     list_known_sites,
     values_of,
 )
@@ -262,7 +263,9 @@ class Checks:
         if self._rollouts.may_be_aborted(name, old.pinned_revision(name)) and is_rollback_target:
             return
         described = f"{node.name} gets {name} {revision.id}"
-        require(not revision.is_paused, "I29", f"{described}, which is paused")
+        path = get_authority_table(new.state_view).get_path(new.domain) or ()
+        require(not is_stopped(new.state_view, path, policy, revision.id), "I29", f"{described}, which is paused")
+        require(not revision.is_paused, "I29", f"{described}, which inherits a pause or awaits a merge")
         lead_domain = _find_lead(policy.owner, new)
         is_in_site = lead_domain != policy.owner
         require(

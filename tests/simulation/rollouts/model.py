@@ -7,8 +7,10 @@ from typing import NamedTuple
 
 from google.protobuf.struct_pb2 import Struct
 
+from controller.fleet.revisions.decisions import RolloutId
 from controller.fleet.state_view import StateView, exists, get_authority_table
-from federation.events.aspects import DESIRED_STATE, DOMAIN_SPEC, LIFECYCLE, NODE_SPEC, POLICY
+from federation.events.aspects import DESIRED_STATE, DOMAIN_SPEC, LIFECYCLE, NODE_SPEC, POLICY, ROLLOUT_DECISION_LOG
+from federation.events.identifiers import Key
 from souverix.v1 import authority_pb2, domain_pb2, lifecycle_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.simulation.fields.ledger import FieldEdit
 
@@ -237,6 +239,16 @@ def find_service_stop(state_view: StateView, domain: str, subject: str) -> str:
     if lifecycle.phase == lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED:
         return "quarantine"
     return "maintenance" if lifecycle.state.startswith("MAINTENANCE") else ""
+
+
+def is_stopped(state_view: StateView, path: Sequence[str], policy: Policy, revision: str) -> bool:
+    """Returns whether a domain on a node's path has paused or aborted a revision, and no user has resumed it."""
+    rollout, domains = RolloutId(*policy, revision), path[path.index(policy.owner) :] if policy.owner in path else ()
+    keys = [rollout.key_in(domain) for domain in domains]
+    keys += [Key(domain, rollout.local_subject, ROLLOUT_DECISION_LOG) for domain in domains[1:]]
+    logs = [write.body() for key in keys for write in state_view.siblings(key)]
+    resumed_ids = {stop_id for log in logs for stop_id in log.resumed_stops}
+    return any(stop.id not in resumed_ids and stop.revision in ("", revision) for log in logs for stop in log.stops)
 
 
 def values_of(version: str, configuration: Struct, updater: str) -> Values:
