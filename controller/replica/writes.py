@@ -37,7 +37,7 @@ from federation.fields.values import closes_conflict
 from federation.rules.authority import WriteDecision, WriteRoute
 from federation.state.requests import request_digest
 from federation.state.state import FederationState
-from federation.writes.forwarded_requests import ForwardedRequests
+from federation.writes.forwarded_requests import ForwardedRequests, RequestKey
 from federation.writes.proposal import Proposal, Savepoint
 from souverix.internal.v1.event_pb2 import Commit
 from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
@@ -149,6 +149,15 @@ class WriteCall(NamedTuple):
     durable_at: str = ""
     #: Masters-of-record that this write failed to reach because a link along the route is down.
     unreachable_masters: tuple[str, ...] = ()
+    #: For a batch, the request IDs of the items in `request`. The parts of a split batch share its `request_id`, from
+    #: which the master-of-record derives the same item IDs however a retry is split.
+    item_request_ids: Sequence[str] = ()
+
+    @property
+    def write_keys(self) -> list[RequestKey]:
+        """The idempotency keys of the writes that this call would execute."""
+        request_ids = () if self.validate_only else self.item_request_ids or (self.request_id,)
+        return [(self.caller.principal, request_id) for request_id in request_ids]
 
 
 @dataclass(frozen=True, slots=True)
@@ -300,8 +309,8 @@ class Writer:
 
     async def _forward(self, call: WriteCall, master_of_record: str) -> bytes:
         """Forwards the write to the master-of-record, and tracks it so that a retry is not also executed locally."""
-        request_key = (call.caller.principal, call.request_id)
-        self._forwarded_requests.record_attempt(request_key, master_of_record)
+        for key in call.write_keys:
+            self._forwarded_requests.record_attempt(key, master_of_record)
         try:
             with self._telemetry.span(
                 "write.forward", kind="CLIENT", attributes={"souverix.master_of_record": master_of_record}
@@ -311,12 +320,16 @@ class Writer:
                 )
         except ServiceError as error:
             if error.reason != OUTCOME_UNKNOWN:
-                self._forwarded_requests.cancel_attempt(request_key)
+                self._cancel_attempt(call)
             raise
         except ForwardedStatus as error:
             if error.code in _REJECTION_CODES:
-                self._forwarded_requests.cancel_attempt(request_key)
+                self._cancel_attempt(call)
             raise
+
+    def _cancel_attempt(self, call: WriteCall) -> None:
+        for key in call.write_keys:
+            self._forwarded_requests.cancel_attempt(key)
 
     def _check_forwarder(self, call: WriteCall) -> None:
         """Raises `DomainOutOfScope` if a controller forwarded a write for a domain outside its own subtree.
@@ -412,8 +425,9 @@ class Writer:
 
     def _check_not_forwarded(self, call: WriteCall) -> None:
         """Raises `ServiceError` if an earlier attempt was forwarded and may have been executed remotely."""
-        master_of_record = self._forwarded_requests.forwarded_to((call.caller.principal, call.request_id))
-        if master_of_record is not None:
+        # A batch item that has replicated back is no longer in doubt, and will be answered as a retry.
+        open_keys = (key for key in call.write_keys if key not in self._state.requests)
+        if master_of_record := next(filter(None, map(self._forwarded_requests.forwarded_to, open_keys)), None):
             raise ServiceError(
                 grpc.StatusCode.UNAVAILABLE,
                 OUTCOME_UNKNOWN,

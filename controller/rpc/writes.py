@@ -2,7 +2,7 @@
 
 import hashlib
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from controller.auth.caller import Caller
@@ -33,6 +33,7 @@ async def write(
     *,
     needs_authority: bool = True,
     template_checker: TemplateChecker | None = None,
+    item_request_ids: Sequence[str] = (),
 ) -> Any:
     """Commits a write locally or forwards it to the master-of-record, and returns the response.
 
@@ -50,6 +51,7 @@ async def write(
         fill_response: Populates the response from the state after the write.
         needs_authority: If False, the write is committed locally, regardless of the master-of-record.
         template_checker: The checker that has already seen parts of the request, if any.
+        item_request_ids: For a batch that has a request ID, the request IDs of its items.
 
     Raises:
         FederationError: If the write is rejected.
@@ -88,6 +90,7 @@ async def write(
             request_id=request.request_id,
             validate_only=request.validate_only,
             durable_at=request.durable_at,
+            item_request_ids=item_request_ids,
         ),
     )
     if isinstance(result, ForwardedWriteResult):

@@ -143,6 +143,11 @@ class NodeBatches(ServicePart):
                 durable_at=batch.durable_at,
             )
         method = method_for_request(request)
+        request_ids = {
+            change.subject: item_request_id(batch.request_id, change.subject.partition("/")[2])
+            for change, _ in items
+            if batch.request_id
+        }
         errors: dict[str, FederationError] = {}
         first_events: dict[str, str] = {}
         retried_ids: dict[str, str] = {}
@@ -159,7 +164,7 @@ class NodeBatches(ServicePart):
                     if not batch.request_id:
                         unchanged[change.subject] = _decide_item(change, context)
                         continue
-                    request_id = item_request_id(batch.request_id, change.subject.partition("/")[2])
+                    request_id = request_ids[change.subject]
                     digest = request_digest(method, change.request)
                     earlier_digest = context.proposal.earlier_request(context.principal, request_id)
                     if earlier_digest is None:
@@ -194,6 +199,7 @@ class NodeBatches(ServicePart):
                 decide,
                 fill_reply,
                 template_checker=template_checker,
+                item_request_ids=list(request_ids.values()),
             )
         except (FederationError, ServiceError, ForwardedStatus) as error:
             for item in items:
