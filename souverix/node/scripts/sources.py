@@ -5,6 +5,7 @@ Nothing is cached, so a new script needs no restart, and each run checks the fil
 
 import hashlib
 import os
+import pwd
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -114,6 +115,11 @@ class ScriptSources:
             problems[MAX_PROBLEMS - 1 :] = [f"{len(problems) - MAX_PROBLEMS + 1} more problems are not listed"]
         return Reply(scripts=tuple(scripts), problems=tuple(map(_to_message, problems)))
 
+    def list_programs(self) -> list[Path]:
+        """Returns the declared scripts' executables that are regular files, whether or not the scripts are usable."""
+        sources, _ = self._index()
+        return list(filter(Path.is_file, (source.get_program(name) for name, source in sorted(sources.items()))))
+
     def prepare(self, request: Request) -> tuple[DeclaredScript, Invocation]:
         """Validates a request, and returns its script and how to run it. Raises CommandRejected."""
         name = request.script
@@ -128,7 +134,7 @@ class ScriptSources:
             parameters = script.declaration.build_variables(request.parameters)
         except ValueError as error:
             raise CommandRejected(_to_message(f"script {name}: {error}")) from error
-        environment = {"PATH": _PATH, "LANG": "C.UTF-8", **source.variables, **parameters}
+        environment = {"PATH": _PATH, "LANG": "C.UTF-8", "HOME": _find_home(), **source.variables, **parameters}
         program, timeout_s = str(source.get_program(name)), script.declaration.timeout_s
         return script, Invocation(program=program, environment=environment, timeout_s=timeout_s)
 
@@ -180,6 +186,14 @@ class ScriptSources:
                     release=release,
                     variables={"SOUVERIX_RELEASE": release.directory, "SOUVERIX_CONFIG": release.config_file},
                 )
+
+
+def _find_home() -> str:
+    """Returns the home directory of the user that runs scripts."""
+    try:
+        return pwd.getpwuid(os.geteuid()).pw_dir
+    except KeyError:  # A container can run with a UID that has no account.
+        return "/"
 
 
 def _to_message(text: str) -> str:

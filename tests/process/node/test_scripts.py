@@ -148,7 +148,7 @@ async def test_a_script_gets_only_its_parameters(node: Node, monkeypatch: pytest
     environment = dict(entry.split("=", 1) for entry in result.stderr.split("\0")[:-1])
     assert result.stdout == "0"
     assert (environment.pop("SOUVERIX_PARAM_TEXT"), environment.pop("SOUVERIX_PARAM_COUNT")) == (text, "3")
-    assert environment.keys() == {"LANG", "PATH", "SOUVERIX_RESULT", "SOUVERIX_RUN"}
+    assert environment.keys() == {"HOME", "LANG", "PATH", "SOUVERIX_RESULT", "SOUVERIX_RUN"}
 
 
 async def test_a_new_script_is_listed_and_validated(node: Node) -> None:
