@@ -1,5 +1,6 @@
 """CLI errors and their exit codes. `main.py` prints the errors."""
 
+import errno
 from collections.abc import Mapping
 
 from souverix.cli.exit_codes import ExitCode
@@ -24,6 +25,9 @@ _EXIT_CODES: Mapping[object, ExitCode] = {
     StatusCode.DEADLINE_EXCEEDED: ExitCode.TIMEOUT,
     StatusCode.DATA_LOSS: ExitCode.NOT_INTACT,
 }
+
+#: The errors of a write to a full disk or file.
+_DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
 class IntegrityError(ClientError):
@@ -107,6 +111,12 @@ def to_client_error(error: Exception) -> ClientError | None:
             return _Unavailable(str(error))
         case TrustError():
             return ClientError(str(error))
+        case OSError(filename=None) if error.errno in _DISK_ERRORS:
+            # This is not `BadInput`, whose exit code promises no change: a write is printed after it is committed.
+            return ClientError(
+                f"cannot write the output: {error.strerror}",
+                "if the command makes a change, it may have succeeded; check before you repeat it",
+            )
         case OSError():
             prefix = f"{error.filename}: " if error.filename else ""
             return BadInput(f"{prefix}{error.strerror or error}")

@@ -43,8 +43,7 @@ def run(arguments: Sequence[str]) -> int:
         _create_output(color).note("interrupted")
         return ExitCode.INTERRUPTED
     except BrokenPipeError:
-        # The reader closed the pipe, so discard the remaining output.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        _discard_output()  # The reader closed the pipe.
         return ExitCode.FAILED
     except Exception as error:
         # Expected error types are imported only now, because their modules are slow to load.
@@ -56,6 +55,11 @@ def run(arguments: Sequence[str]) -> int:
         _create_output(color).error(client_error)
         return exit_code_for_error(client_error)
     return int(exit_code or ExitCode.OK)
+
+
+def _discard_output() -> None:
+    """Discards what stdout could not write. The interpreter would fail to flush it again, and exit with code 120."""
+    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def _create_output(color: bool) -> Output:
@@ -80,4 +84,9 @@ def run_process() -> int:
         reconfigure: Any = getattr(stream, "reconfigure", None)
         if reconfigure is not None:
             reconfigure(errors="replace")
-    return run(sys.argv[1:])
+    if exit_code := run(sys.argv[1:]):
+        try:
+            sys.stdout.flush()
+        except OSError:
+            _discard_output()
+    return exit_code

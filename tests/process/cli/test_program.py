@@ -80,6 +80,18 @@ def modules_for_completion(line: str) -> set[str]:
     return set(result.stderr.split())
 
 
+async def test_a_write_whose_output_hits_a_full_disk_is_not_invalid_input(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    controller.on(node_pb2.CreateNodeRequest, node_pb2.CreateNodeResponse(node={"id": "n1"}))
+    address = await serve(controller)
+
+    result = await run_redirected(">/dev/full", "--server", address, "create", "node", "n1", "-o", "json")
+
+    assert result.returncode == ExitCode.FAILED, result.stderr
+    assert "it may have succeeded" in result.stderr.splitlines()[-1]
+
+
 def test_help_imports_no_large_library() -> None:
     loaded = set(run_script(LOADED, "--help").stderr.split())
     assert "click" in loaded
