@@ -28,32 +28,39 @@ def parse_duration(text: str) -> Duration:
 
 
 def time_ago(text: str) -> Timestamp:
-    """Parses a timestamp, or a relative duration such as "2h" (two hours ago). The time zone defaults to UTC. Raises
-    BadInput.
+    """Parses a timestamp, a relative duration such as "2h" (two hours ago), or the name of a day, meaning its start.
+
+    The time zone defaults to UTC. Raises BadInput.
     """
     try:
-        time = datetime.fromisoformat(text)
+        time = datetime.fromisoformat(str(_find_named_day(text) or text))
     except ValueError:
         try:
             time = datetime.now(UTC) - parse_duration(text).ToTimedelta()
         except BadInput as error:
             raise BadInput(
-                f"invalid time {text!r}: expected a timestamp or a duration",
-                "use a timestamp such as 2026-02-27T03:45:00Z, or a relative duration such as 2h",
+                f"invalid time {text!r}: expected a timestamp, a duration or a day",
+                "use a timestamp such as 2026-02-27T03:45:00Z, a relative duration such as 2h, a weekday, today or "
+                "yesterday",
             ) from error
     return _to_timestamp(time)
 
 
-def parse_day(text: str) -> tuple[Timestamp, Timestamp]:
-    """Parses a date, weekday, "today" or "yesterday" into the start and end of that UTC day. Raises BadInput."""
+def _find_named_day(text: str) -> date | None:
+    """Returns the UTC date of "today", "yesterday", or the last such weekday before today. None for any other text."""
     recent_days = [datetime.now(UTC).date() - timedelta(days=days_ago) for days_ago in range(8)]
     days_by_name = {
         "today": recent_days[0],
         "yesterday": recent_days[1],
         **{f"{day:%A}".lower(): day for day in recent_days},
     }
+    return days_by_name.get(text.lower())
+
+
+def parse_day(text: str) -> tuple[Timestamp, Timestamp]:
+    """Parses a date, weekday, "today" or "yesterday" into the start and end of that UTC day. Raises BadInput."""
     try:
-        day = days_by_name.get(text.lower()) or date.fromisoformat(text)
+        day = _find_named_day(text) or date.fromisoformat(text)
         return parse_time(str(day)), parse_time(str(day + timedelta(days=1)))
     except (ValueError, OverflowError) as error:
         raise BadInput(
@@ -70,11 +77,13 @@ def parse_time(text: str) -> Timestamp:
 
 
 def time_in(text: str) -> Timestamp:
-    """Parses a duration and returns the current time plus that duration. Raises BadInput."""
+    """Parses a duration and returns the current time plus that duration, in whole milliseconds. Raises BadInput."""
     duration = parse_duration(text).ToTimedelta()
     if not duration:
         raise BadInput("the duration must be greater than zero", "use a value such as 2h")
-    return _to_timestamp(datetime.now(UTC) + duration)
+    time = datetime.now(UTC) + duration
+    # The controller stores milliseconds, and recognizes a repeated request by the stored time.
+    return _to_timestamp(time.replace(microsecond=time.microsecond // 1000 * 1000))
 
 
 def duration_seconds(duration: Duration) -> float:

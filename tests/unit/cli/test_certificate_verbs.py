@@ -123,7 +123,8 @@ async def test_warning_is_printed_if_renewed_certificates_may_remain_valid(
         (),
         ("node:n1", "--serial", "1f"),
         ("--serial", "1f", "--issued-before", "1h"),
-        ("node:n1", "--expires", "1h"),
+        ("node:n1", "--expires", "2026-04-01"),
+        ("--serial", "1f", "--expires", "tuesday"),
         ("--certificate", "nowhere"),
     ],
 )

@@ -146,7 +146,7 @@ async def test_past_time_can_be_absolute_or_relative(serve: Serve, controller_wi
     assert written.as_of_time.ToJsonString() == "2026-02-27T03:45:00Z"
     assert abs(time.time() - 7200 - ago.as_of_time.seconds) < 60
     assert controller_with_node.requests(node_pb2.ListEventsRequest)[0].end_time == written.as_of_time
-    for wrong in (["--as-of", "yesterday"], ["--as-of", "2h", "--watch"]):
+    for wrong in (["--as-of", "recently"], ["--as-of", "2h", "--watch"]):
         assert (await ctl("describe", "node", "n1", *wrong, "--server", address)).exit_code == ExitCode.USAGE
 
 

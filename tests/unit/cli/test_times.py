@@ -5,7 +5,7 @@ import time
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from souverix.cli.output.times import duration_seconds, format_age, format_time, parse_duration
+from souverix.cli.output.times import duration_seconds, format_age, format_time, parse_day, parse_duration, time_ago
 from souverix.client.errors import BadInput
 from souverix.formatting import format_duration
 
@@ -48,3 +48,8 @@ def test_missing_time_is_shown_as_a_dash() -> None:
 def test_exact_times_are_utc() -> None:
     assert format_time(Timestamp(seconds=1772163900)) == "2026-02-27T03:45:00Z"
     assert format_time(Timestamp(seconds=1772163900, nanos=5_000_000)) == "2026-02-27T03:45:00.005Z"
+
+
+@pytest.mark.parametrize("day", ["tuesday", "Yesterday", "today", "2026-02-24"])
+def test_a_day_as_a_time_is_its_start(day: str) -> None:
+    assert time_ago(day) == parse_day(day)[0]

@@ -9,7 +9,7 @@ from souverix.cli import options
 from souverix.cli.commands.fleet.cancellation import print_pending_work
 from souverix.cli.commands.trust.ca_files import load_certificates
 from souverix.cli.output.table import Key, Minor
-from souverix.cli.output.times import format_time, time_ago
+from souverix.cli.output.times import format_time, parse_time, time_ago
 from souverix.cli.requests import send
 from souverix.cli.resources import Resource
 from souverix.cli.results import exact_time, present_write
@@ -85,7 +85,7 @@ def format_renewal_warning(revocation: revocation_pb2.Revocation) -> str:
     "With --fingerprint or --serial, the certificate's expiry time, after which the revocation can "
     "be removed. Default: never.",
     "certificate_expire_time",
-    type=time_ago,
+    type=parse_time,  # A duration or weekday would be read as a time in the past.
 )
 @option("--reason TEXT", "Reason for the revocation.", required=True)
 @options.change_options
