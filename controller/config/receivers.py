@@ -5,11 +5,11 @@ from pathlib import Path
 from typing import Annotated
 
 from controller.fleet.attention.rules import KIND_NAMES, Severity
-from federation.events.identifiers import is_valid_id
 from souverix.settings.addresses import Address, is_safe_url
 from souverix.settings.declaration import Rule, at_least, one_of
+from souverix.typed_values import ID
 
-Id = Annotated[str, Rule("an ID of at most 63 lower-case letters, digits and '-'", is_valid_id, is_public=True)]
+Id = Annotated[str, Rule(f"an ID of {ID.expected}", ID.accepts, is_public=True)]
 KindName = Annotated[str, one_of(*KIND_NAMES.values())]
 
 #: Attention item severities, keyed by their names in the configuration file.

@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from controller.content.content_feed import ContentFeed, Item
-from federation.events.identifiers import is_valid_id
 from souverix.files import sync_directory
 from souverix.internal.v1 import content_pb2
 from souverix.trust.digests import is_digest
+from souverix.typed_values import is_valid_id
 
 #: A single thread, so that a query sees every record whose write was started before it.
 _THREAD = ThreadPoolExecutor(1, "owners")

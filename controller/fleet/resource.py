@@ -24,8 +24,9 @@ from controller.fleet.twin.domain import is_known_domain
 from federation.errors import InvalidWrite, NotFound
 from federation.events import aspects
 from federation.events.aspects import EXISTENCE, JOB
-from federation.events.identifiers import Aspect, Key, is_valid_id
+from federation.events.identifiers import Aspect, Key
 from federation.state.state import FederationState
+from souverix.typed_values import describe_invalid_name, is_valid_id
 from souverix.v1 import job_pb2, policy_pb2
 
 
@@ -61,7 +62,7 @@ class ResourceKind[M: Message]:
 
     def build_invalid_name_error(self, name: str, form: str) -> InvalidWrite:
         """Builds the error for a name that does not match the pattern `form`."""
-        return InvalidWrite(f'name {name[:160]!r} is not of the form "{form}"', field="name")
+        return InvalidWrite(f"name {describe_invalid_name(name, form)}", field="name")
 
     @property
     def aspects(self) -> tuple[Aspect, ...]:

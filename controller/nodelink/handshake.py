@@ -23,13 +23,13 @@ from controller.replica.node_rules import draft_enrolled_node
 from controller.replica.retrying_commits import commit
 from controller.scheduling.token_bucket import TokenBucket
 from federation.errors import AlreadyExists
-from federation.events.identifiers import is_valid_id
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import PUBLIC_KEY_BYTES
 from souverix.trust.identity import Kind
 from souverix.trust.secret_values import P256_BYTES, X25519_BYTES
+from souverix.typed_values import ID
 from souverix.v1 import audit_pb2, node_pb2, reconnect_pb2
 
 #: Maximum size of a source ID, instance ID or agent version. Souverix agents send UUIDs and release numbers.
@@ -103,8 +103,8 @@ def check_encryption_key(key: reconnect_pb2.EncryptionKey) -> None:
 
 def check_names(node: str, source: str, version: str = "") -> None:
     """Raises `ConnectionRejected` if the node ID, source ID or agent version is invalid."""
-    if not is_valid_id(node):
-        _reject(f"invalid node ID {node[:80]!r}: must be at most 63 lowercase letters, digits or hyphens")
+    if not ID.accepts(node):
+        _reject(f"invalid node ID {node[:80]!r}: must be {ID.expected}")
     if not source or len(source.encode()) > MAX_ID_BYTES:
         _reject(f"the source field must be 1 to {MAX_ID_BYTES} bytes long")
     if len(version.encode()) > MAX_ID_BYTES:

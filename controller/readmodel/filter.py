@@ -6,7 +6,7 @@ comparison except `!=`, which is always the negation of `=`.
 
 import functools
 import operator
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -27,6 +27,7 @@ from controller.readmodel.filter_syntax import (
     ValuePredicate,
     build_version_predicate,
     filter_error,
+    iter_comparisons,
     parse_duration,
     parse_filter,
     parse_time,
@@ -413,7 +414,7 @@ WAITING_UNSUPPORTED = (
 
 @functools.lru_cache(FILTER_CACHE_SIZE)
 def compile_filter(text: str, *, for_change: bool = False, has_waits: bool = False) -> Filter:
-    """Compiles a filter expression.
+    """Compiles a filter expression. A filter that is not stored must also pass `check_filter_values`.
 
     Set `for_change` if the filter selects nodes to modify. `phase` then refers to the recorded phase, and statuses to
     the last report, so that nodes do not drop out of a rollout while they are updating or offline.
@@ -424,7 +425,7 @@ def compile_filter(text: str, *, for_change: bool = False, has_waits: bool = Fal
         InvalidWrite: If the filter is invalid. The message includes the position of the error.
     """
     expression = parse_filter(text)
-    if not has_waits and (comparison := next(filter(_is_about_waits, _iter_comparisons(expression)), None)):
+    if not has_waits and (comparison := next(filter(_is_about_waits, iter_comparisons(expression)), None)):
         raise filter_error(comparison.position, WAITING_UNSUPPORTED)
     return _compile_expression(expression, for_change)
 
@@ -475,26 +476,18 @@ def build_rollout_filter(text: str, owner: str) -> Filter:
 
 def reads_inventory(text: str) -> bool:
     """Returns whether a filter references an inventory field. Raises `InvalidWrite` on a syntax error."""
-    comparisons = _iter_comparisons(parse_filter(text)) if text else ()
+    comparisons = iter_comparisons(parse_filter(text)) if text else ()
     fields = filter(None, (resolve_field(comparison.path) for comparison in comparisons))
     return any(field.path.startswith("inventory.") for field, _ in fields)
 
 
 def reads_waits(text: str) -> bool:
     """Returns whether a filter references the field `waiting`. Raises `InvalidWrite` on a syntax error."""
-    return bool(text) and any(map(_is_about_waits, _iter_comparisons(parse_filter(text))))
+    return bool(text) and any(map(_is_about_waits, iter_comparisons(parse_filter(text))))
 
 
 def _is_about_waits(comparison: Comparison) -> bool:
     return BY_NAME.get(".".join(comparison.path)) is WAITING
-
-
-def _iter_comparisons(expression: Expression) -> Iterator[Comparison]:
-    if isinstance(expression, Comparison):
-        yield expression
-    else:
-        for part in [expression.operand] if isinstance(expression, Negation) else expression.parts:
-            yield from _iter_comparisons(part)
 
 
 def _compile_expression(expression: Expression, for_change: bool) -> Filter:

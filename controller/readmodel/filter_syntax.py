@@ -7,7 +7,7 @@ supported.
 
 import operator
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, Final
@@ -79,6 +79,15 @@ def parse_filter(text: str) -> Expression:
     if size_bytes > MAX_FILTER_BYTES:
         raise InvalidWrite(f"filter is too long: {size_bytes} bytes (limit {MAX_FILTER_BYTES})", field="filter")
     return _Parser(text).parse()
+
+
+def iter_comparisons(expression: Expression) -> Iterator[Comparison]:
+    """Yields the comparisons in an expression, from left to right."""
+    if isinstance(expression, Comparison):
+        yield expression
+    else:
+        for part in [expression.operand] if isinstance(expression, Negation) else expression.parts:
+            yield from iter_comparisons(part)
 
 
 def filter_error(position: int, message: str) -> InvalidWrite:

@@ -10,6 +10,7 @@ from controller.fleet.state_view import StateView
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.filter import Filter, Mask, compile_filter
+from controller.readmodel.filter_checks import check_filter_values
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from controller.readmodel.subset import ROWS_PER_SLICE
 from controller.replica.node_rules import get_current_freshness
@@ -65,6 +66,7 @@ def compile_node_filter(request: Any, field: str = "node_filter") -> Filter | No
     """Compiles the node filter in a request's `field`, or returns None if there is none. Raises `InvalidWrite`."""
     text = getattr(request, field, "")
     try:
+        check_filter_values(text)
         return compile_filter(text) if text else None
     except InvalidWrite as error:
         raise InvalidWrite(str(error), field=field) from error

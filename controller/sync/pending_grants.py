@@ -12,11 +12,11 @@ from google.protobuf.message import DecodeError
 from controller.fleet.attention.signals import RejectedGrant, UnknownToParent
 from controller.replica.replica import Replica
 from federation.errors import AlreadyExists
-from federation.events.identifiers import is_valid_id
 from federation.state.state import FederationState
 from federation.sync.grants import Grant, GrantRejected, find_grant_blocker, lost_incarnation, verify_grant
 from souverix.files import write_durably
 from souverix.internal.v1.sync_pb2 import SignedGrant
+from souverix.typed_values import is_valid_id
 from souverix.v1.authority_pb2 import AuthorityRecord
 
 _log = logging.getLogger(__name__)

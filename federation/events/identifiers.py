@@ -4,7 +4,6 @@ They are named tuples rather than dataclasses because they are dictionary keys o
 """
 
 import enum
-import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -135,14 +134,6 @@ class _ValueReader(Protocol):
 #: account for a tenth of the time spent decoding an event.
 as_dot: Callable[[tuple[Any, ...]], Dot] = partial(tuple.__new__, Dot)
 as_key: Callable[[tuple[Any, ...]], Key] = partial(tuple.__new__, Key)
-
-#: Node, domain, policy and controller IDs are DNS labels, so that they can be used in host names and SPIFFE paths.
-ID_PATTERN = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
-
-
-def is_valid_id(text: str) -> bool:
-    """Returns whether `text` is a valid node, domain, policy or controller ID."""
-    return ID_PATTERN.fullmatch(text) is not None
 
 
 @dataclass(frozen=True, slots=True)

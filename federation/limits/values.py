@@ -6,7 +6,7 @@ from typing import Protocol
 from google.protobuf.message import Message
 
 from federation.errors import InvalidField, InvalidWrite
-from federation.events.identifiers import is_valid_id
+from souverix.typed_values import ID
 
 #: Maximum size of a value in the log. Larger values are stored as blobs and referenced by digest.
 MAX_VALUE_BYTES = 64 * 1024
@@ -19,8 +19,6 @@ MAX_LABEL_VALUE_BYTES = 512
 
 #: Maximum length of a display name or reason, which should be a single line.
 MAX_TEXT_BYTES = 1024
-
-ID_RULE = "1 to 63 lowercase letters, digits or '-', not starting or ending with '-'"
 
 
 class ApplyRule(Protocol):
@@ -37,9 +35,8 @@ def enforce[*Args](_path: tuple[str, ...], rule: Callable[[*Args], None], /, *ar
 
 def check_id(value: str, field: str) -> str:
     """Returns `value` if it is a valid ID, and raises `InvalidWrite` otherwise."""
-    if not is_valid_id(value):
-        problem = f"{value[:80]!r} is not a valid ID" if value else "is required"
-        raise InvalidField(field, f"{problem}: {ID_RULE}")
+    if problem := ID.find_problem(value):
+        raise InvalidField(field, problem if value else f"is required: {ID.expected}")
     return value
 
 

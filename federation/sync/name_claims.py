@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from federation.events.aspects import AUTHORITY, EXISTENCE, KEY_GRANT, NAME_COLLISION
 from federation.events.chain import PRUNED_EVENT
 from federation.events.codec import Write, stream_from_message
-from federation.events.identifiers import Key, Lane, StreamId, is_valid_id
+from federation.events.identifiers import Key, Lane, StreamId
 from federation.events.incarnations import FIRST_INCARNATION, get_generation
 from federation.events.merge import pick_winner
 from federation.state.name_collisions import COLLECTION, collision_key, is_declined, list_unexpired
@@ -22,6 +22,7 @@ from federation.writes.batch_verification import BatchVerification, try_decode_b
 from federation.writes.proposal import Proposal
 from federation.writes.receive import MAX_BATCH_BYTES, ReceiveResult, is_signed_by_revoked_key
 from souverix.internal.v1 import event_pb2, records_pb2
+from souverix.typed_values import is_valid_id
 
 #: Aspects that assign a controller to a domain.
 _CLAIMING_ASPECTS = frozenset({AUTHORITY, KEY_GRANT})

@@ -10,7 +10,7 @@ lazy import tempfile
 import click
 
 from souverix.cli import options, verbs
-from souverix.cli.documents import parse_into, read_document
+from souverix.cli.documents import parse_into, read_document, split_assignment
 from souverix.cli.output.json_yaml import write_yaml
 from souverix.cli.requests import retry_on_etag_mismatch, with_fingerprint, with_named_fields
 from souverix.cli.resources import Resource
@@ -107,8 +107,8 @@ def parse_label_changes(texts: Sequence[str]) -> dict[str, str | None]:
     """Parses KEY=VALUE and KEY- arguments. Labels to remove map to None. Raises `BadInput`."""
     changes: dict[str, str | None] = {}
     for text in texts:
-        key, equals, value = text.partition("=")
-        key = key if equals else text.removesuffix("-")
+        # A key to remove is taken as it is, because a stored key can be any string.
+        key, value = split_assignment(text) if "=" in text else (text.removesuffix("-"), None)
         if key in ("", text):
             raise BadInput(
                 f"invalid label {text!r}: expected KEY=VALUE or KEY-",
@@ -116,7 +116,7 @@ def parse_label_changes(texts: Sequence[str]) -> dict[str, str | None]:
             )
         if key in changes:
             raise BadInput(f"label {key} is specified more than once", "remove the duplicate")
-        changes[key] = value if equals else None
+        changes[key] = value
     if not changes:
         raise BadInput("no label specified", "use site=harbour to set a label, or site- to remove it")
     return changes

@@ -14,6 +14,7 @@ from souverix.cli.selectors import Selector, parse_selector
 from souverix.client.errors import BadInput
 from souverix.formatting import enum_name
 from souverix.settings.options import Decorator, combined, option
+from souverix.typed_values import TAG
 
 
 class EnumChoice(click.Choice[str]):
@@ -77,8 +78,19 @@ set_tags_option = option(
 set_labels_option = option(
     "--label KEY=VALUE", "Label to set. Repeatable. Replaces all existing labels.", "labels", multiple=True
 )
+
+
+def parse_tag_filter(text: str, *, has_wildcards: bool = False) -> str:
+    """Validates the value of a --tag option that filters a list. Raises `BadInput`."""
+    if problem := TAG.find_pattern_problem(text) if has_wildcards else TAG.find_problem(text):
+        raise BadInput(problem, "repeat --tag to require several tags")
+    return text
+
+
 #: Filters a list by tag.
-tag_filter_option = option("--tag TAG", "Filter by tag. Repeatable; all tags must match.", "tags", multiple=True)
+tag_filter_option = option(
+    "--tag TAG", "Filter by tag. Repeatable; all tags must match.", "tags", multiple=True, type=parse_tag_filter
+)
 
 
 _CONDITIONS = "souverixctl.conditions"

@@ -9,6 +9,7 @@ from souverix.settings.addresses import Address, is_loopback, parse_host
 from souverix.settings.declaration import Rule, at_least, from_table, one_of
 from souverix.settings.toml_file import read_toml
 from souverix.telemetry.settings import TelemetrySettings
+from souverix.typed_values import ID
 
 _Addresses = Annotated[tuple[Address, ...], Rule("1 to 16 addresses", lambda addresses: 0 < len(addresses) <= 16)]
 
@@ -79,7 +80,7 @@ class ExportSettings:
     """Configuration for `souverix-export`."""
 
     #: The ID of the domain to export. It is part of every key.
-    domain: Annotated[str, Rule("a domain ID, such as region-a", re.compile(r"[a-z0-9][a-z0-9-]*").fullmatch)]
+    domain: Annotated[str, Rule(f"a domain ID of {ID.expected}", ID.accepts)]
     controller: ControllerSection
     kafka: KafkaSection
     #: Whether to export the domain's descendants too. Disable it if they have their own exporters.

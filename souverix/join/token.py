@@ -16,13 +16,13 @@ from souverix.agent.v1 import join_pb2
 from souverix.join.errors import JoinRejected
 from souverix.settings.addresses import parse_host
 from souverix.settings.options import combined, option
+from souverix.typed_values import ID_PATTERN
 from souverix.v1 import enrollment_pb2
 
 #: Maximum number of characters read from a token file. A token for 16 replicas with long host names has 12,000.
 MAX_FILE_CHARACTERS = 16 * 1024
 
-_ID = "[a-z0-9-]{1,63}"
-_TOKEN = re.compile(rf"({_ID}\.{_ID}\.[0-9a-f]{{64}})\.([A-Za-z0-9_-]+)")
+_TOKEN = re.compile(rf"({ID_PATTERN}\.{ID_PATTERN}\.[0-9a-f]{{64}})\.([A-Za-z0-9_-]+)")
 
 #: The command that accepts each kind of token.
 COMMANDS = {

@@ -26,6 +26,7 @@ from souverix.settings.declaration import Rule, above_zero, from_table, max_entr
 from souverix.settings.toml_file import read_toml
 from souverix.telemetry.settings import TelemetrySettings
 from souverix.trust.files import TrustFiles
+from souverix.typed_values import ID
 
 DEFAULT_HEARTBEAT_S = 5.0
 
@@ -41,14 +42,7 @@ RELAY_REQUIRES = ("node", "listen", *AGENT_REQUIRES)
 
 _ENTRY_LIMIT = max_entries(64)
 
-_Id = Annotated[
-    str,
-    Rule(
-        "1 to 63 lower-case letters, digits or '-', with no '-' at either end",
-        re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?").fullmatch,
-        is_public=True,
-    ),
-]
+_Id = Annotated[str, Rule(ID.expected, ID.accepts, is_public=True)]
 
 _Word = Annotated[
     str, Rule("at most 128 printable characters", lambda word: len(word) <= 128 and word.isprintable(), is_public=True)

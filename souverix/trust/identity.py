@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from souverix.trust.errors import NameInvalid
+from souverix.typed_values import ID, ID_PATTERN
 
 SCHEME = "spiffe://"
 
@@ -29,9 +30,7 @@ MAX_DNS_NAME = 253
 #: Maximum trust domain length, which leaves space for the domain labels in a DNS name.
 MAX_TRUST_DOMAIN = 63
 
-_LABEL = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
-_DNS_NAME = re.compile(rf"{_LABEL}(\.{_LABEL})*")
-_DOMAIN = re.compile(_LABEL)
+_DNS_NAME = re.compile(rf"{ID_PATTERN}(\.{ID_PATTERN})*")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 
 
@@ -56,10 +55,8 @@ class Identity:
 
     def __post_init__(self) -> None:
         check_trust_domain(self.trust_domain)
-        if not _DOMAIN.fullmatch(self.domain):
-            raise NameInvalid(
-                f"invalid domain ID {self.domain!r}: must be at most 63 lowercase letters, digits and '-'"
-            )
+        if not ID.accepts(self.domain):
+            raise NameInvalid(f"invalid domain ID {self.domain!r}: must be {ID.expected}")
         check_identity_name(self.name)
 
     def __str__(self) -> str:

@@ -29,8 +29,8 @@ from controller.rpc.scopes import DomainScope
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import DomainOutOfScope, InvalidField
 from federation.events.aspects import REVOCATION
-from federation.events.identifiers import is_valid_id
 from federation.limits.values import check_id, check_text
+from souverix.typed_values import is_valid_id
 from souverix.v1 import revocation_pb2
 
 #: Maximum length of the `reason` field, in bytes.

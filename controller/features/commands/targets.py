@@ -15,6 +15,7 @@ from controller.fleet.lifecycle.stages import MAINTENANCE
 from controller.fleet.lifecycle.transitions import get_rejecting_stages
 from controller.fleet.state_view import StateView
 from controller.readmodel.filter import compile_filter
+from controller.readmodel.filter_checks import check_filter_values
 from controller.readmodel.held_nodes import group_by_held_changes, select_held_rows
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from controller.scheduling.sliced_scan import iter_in_slices
@@ -28,6 +29,7 @@ def find_matching_nodes(snapshot: Snapshot, domains: Collection[str], node_filte
     Raises `InvalidWrite` if the filter is invalid or matches too many nodes.
     """
     predicate = compile_filter(node_filter, for_change=True)
+    check_filter_values(node_filter)
     rows = np.flatnonzero(snapshot.columns.in_domains(set(domains)) & predicate(snapshot, ALL_ROWS))
     check_target_count(len(rows))
     return [snapshot.columns.ids.get_id(row) for row in rows.tolist()]

@@ -16,7 +16,7 @@ from controller.replica.replica import Replica
 from controller.scheduling.polling import until_next_poll_s
 from controller.scheduling.sliced_scan import iter_in_slices
 from controller.sync.peer_view import PeerView
-from federation.events.identifiers import is_valid_id
+from souverix.typed_values import is_valid_id
 
 #: Seconds between measurements. Sampling several times a minute lets the per-minute maximum capture short peaks.
 POLL_INTERVAL_S = 10.0

@@ -34,9 +34,9 @@ from controller.rpc.selection import NodeSelection, select_nodes
 from controller.sync.peer_view import PeerView
 from federation.errors import InvalidField, NotFound
 from federation.events.aspects import RELATIONSHIP
-from federation.events.identifiers import is_valid_id
 from federation.state.retirement import domains_retired_after
 from federation.writes.placement import common_ancestor
+from souverix.typed_values import describe_invalid_name, is_valid_id
 from souverix.v1 import domain_pb2, graph_pb2
 
 #: Maximum number of values in one filter field.
@@ -95,7 +95,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         vertex = request.vertex
         collection, _, vertex_id = vertex.partition("/")
         if vertex and (collection not in (DOMAINS, NODES) or not is_valid_id(vertex_id)):
-            raise InvalidField("vertex", f'{vertex[:160]!r} is not of the form "nodes/{{id}}" or "domains/{{id}}"')
+            raise InvalidField("vertex", describe_invalid_name(vertex, "nodes/{id}", "domains/{id}"))
         if not vertex or hasattr(request, "resume_token"):
             # A resumed watch must also report deleted edges, which are no longer in the index.
             return super().candidates(request, scope)

@@ -37,7 +37,7 @@ from controller.rpc.paging import Page, PageBudget, build_invalid_token_error, p
 from controller.rpc.selection import NodeSelection
 from federation.errors import InvalidField, NotFound
 from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, LIFECYCLE, LINK_STATE, NODE_SPEC
-from federation.events.identifiers import is_valid_id
+from souverix.typed_values import describe_invalid_name, is_valid_id
 from souverix.v1 import graph_pb2, node_pb2
 
 #: Maximum search depth in edges. Exceeds the depth of any domain tree.
@@ -193,11 +193,7 @@ class GraphReader:
     def _require_vertex(self, vertex: str, field: str) -> None:
         collection, _, vertex_id = vertex.partition("/")
         if collection not in COLLECTIONS or not is_valid_id(vertex_id):
-            raise InvalidField(
-                field,
-                f"{vertex[:160]!r} is not a valid vertex name; expected one of "
-                + ", ".join(f'"{prefix}/{{id}}"' for prefix in COLLECTIONS),
-            )
+            raise InvalidField(field, describe_invalid_name(vertex, *(f"{prefix}/{{id}}" for prefix in COLLECTIONS)))
         if not self.topology.exists(vertex):
             raise NotFound(
                 f"{vertex} was deleted or is unknown to this controller; if it is in another domain, "

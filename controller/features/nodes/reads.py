@@ -51,6 +51,7 @@ from controller.readmodel.column_types import NEVER
 from controller.readmodel.columns import Column, Rows
 from controller.readmodel.drift_cache import UNCACHEABLE, UNKNOWN_FIELDS
 from controller.readmodel.filter import Mask, all_of, compile_filter, compile_possible_matches, reads_waits
+from controller.readmodel.filter_checks import check_filter_values
 from controller.readmodel.live_columns import ViewFreshness
 from controller.readmodel.node_summary import NodeSummary
 from controller.readmodel.ordering import build_cursor, next_rows, parse_order, read_cursor
@@ -146,7 +147,10 @@ class NodeReads(ServicePart):
 
     async def list_nodes(self, request: node_pb2.ListNodesRequest, caller: Caller) -> node_pb2.ListNodesResponse:
         """Returns a page of nodes. Supports point-in-time queries with `as_of_time`."""
-        replica, query = self._replica, NodeQuery(self._replica, request, has_waits=can_find_waits(request))
+        replica = self._replica
+        # The console of release 0.1.0 looks up any search term as an ID.
+        is_search = caller.is_first_release_cli and request.page_size == 1
+        query = NodeQuery(replica, request, has_waits=can_find_waits(request), checks_values=not is_search)
         page = _NodePage(query, request)
         is_visible = replica.authorizer.build_visibility_predicate(caller)
         if request.include_members:
@@ -313,10 +317,10 @@ def can_find_waits(request: node_pb2.ListNodesRequest | node_pb2.CountNodesReque
 class NodeSelector:
     """Selects nodes by domain and filter. Raises `InvalidWrite` or `NotFound` for an invalid request.
 
-    `has_waits` is as in `compile_filter`.
+    `has_waits` is as in `compile_filter`. If `checks_values` is false, the filter may have values that cannot match.
     """
 
-    def __init__(self, replica: Replica, request: Any, *, has_waits: bool = False) -> None:
+    def __init__(self, replica: Replica, request: Any, *, has_waits: bool = False, checks_values: bool = True) -> None:
         self._scope = DomainScope(replica, request)
         self.covers_domain = self._scope.covers
         self.hides_domain = self._scope.hides
@@ -324,6 +328,8 @@ class NodeSelector:
         self.members: ClusterMembers | None = None
         text, for_change = request.filter, getattr(request, "for_change", False)
         self._filter = compile_filter(text, for_change=for_change, has_waits=has_waits) if text else all_of(())
+        if checks_values:
+            check_filter_values(text)
         self._text, self.reads_waits = text, has_waits and reads_waits(text)
 
     def domains(self) -> list[str]:
@@ -353,8 +359,8 @@ class NodeSelector:
 class NodeQuery(NodeSelector):
     """The node selection and read mask of a list or watch request."""
 
-    def __init__(self, replica: Replica, request: Any, *, has_waits: bool = False) -> None:
-        super().__init__(replica, request, has_waits=has_waits)
+    def __init__(self, replica: Replica, request: Any, *, has_waits: bool = False, checks_values: bool = True) -> None:
+        super().__init__(replica, request, has_waits=has_waits, checks_values=checks_values)
         check_mask(request.read_mask, node_pb2.Node, "read_mask")
         self.includes_drift = _needs_drift(request.read_mask)
 

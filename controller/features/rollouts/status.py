@@ -25,8 +25,8 @@ from controller.fleet.rollouts.strategy import disruption_budget
 from controller.fleet.state_view import StateView, get_authority_table, summarize_names, timestamp
 from controller.rpc.inheritance import remove_filters
 from federation.errors import InvalidField
-from federation.events.identifiers import is_valid_id
 from souverix.internal.v1.records_pb2 import DomainRolloutRecord
+from souverix.typed_values import is_valid_id
 from souverix.v1 import rollout_pb2
 
 _NOT_PROCESSED: Final = "the master-of-record has not processed the latest change yet"

@@ -16,6 +16,7 @@ from controller.fleet.trust import was_compromised_at
 from federation.events.aspects import JOIN_TOKEN
 from souverix.formatting import enum_field_name
 from souverix.internal.v1 import records_pb2
+from souverix.typed_values import ID_PATTERN
 from souverix.v1 import enrollment_pb2, node_pb2
 
 #: The collection name in token subjects and resource names.
@@ -39,7 +40,7 @@ MAX_USES = 10_000
 FIRST_ID = "first"
 FIRST_FILE = "first-token.bin"
 
-_TOKEN_PATTERN = re.compile(r"([a-z0-9-]{1,63})\.([a-z0-9-]{1,63})\.([0-9a-f]{64})")
+_TOKEN_PATTERN = re.compile(rf"({ID_PATTERN})\.({ID_PATTERN})\.([0-9a-f]{{64}})")
 
 #: Also matches a token that an error message has truncated.
 _QUOTED_SECRET = re.compile(r"(\.[a-z0-9-]{1,63}\.)[0-9a-f]{16,}")

@@ -4,13 +4,13 @@ from collections.abc import Mapping
 
 from controller.fleet.configuration_drift import compute_configuration_hash
 from federation.errors import InvalidField, InvalidWrite
-from federation.events.identifiers import is_valid_id
 from federation.limits.domains import check_domain_limits
 from federation.limits.nodes import check_desired_state_limits
 from federation.limits.policies import check_policy_limits
 from federation.limits.values import check_id, check_size, check_tags, check_text
 from souverix.settings.applications import REMOVALS, UPDATERS
 from souverix.settings.time_windows import parse_windows
+from souverix.typed_values import describe_invalid_name, is_valid_id
 from souverix.v1 import domain_pb2, graph_pb2, node_pb2, policy_pb2
 
 
@@ -27,7 +27,7 @@ def parse_resource_id(name: str, collection: str, field: str = "name") -> str:
     """Extracts the ID from a resource name such as "nodes/{id}". Raises `InvalidWrite` if the name is malformed."""
     kind, _, resource_id = name.partition("/")
     if kind != collection or not is_valid_id(resource_id):
-        raise InvalidField(field, f'{name[:160]!r} is not of the form "{collection}/{{id}}"')
+        raise InvalidField(field, describe_invalid_name(name, f"{collection}/{{id}}"))
     return resource_id
 
 

@@ -30,6 +30,7 @@ from controller.rpc.admission import (
     secret_checks,
     severity_checks,
     supply_checks,
+    value_checks,
 )
 from controller.rpc.admission import checks as record_checks
 from controller.rpc.admission.change import ProposalSnapshot, RecordChange
@@ -136,7 +137,8 @@ def _build_rule(aspect: Aspect) -> AdmissionRule:
     options = aspect.options.write
     names = (aspect_pb2.Permission.Name(permission) for permission in options.autonomy)
     permissions = tuple(AutonomyPermission[name.removeprefix("PERMISSION_")] for name in names)
-    return AdmissionRule(Role(options.role), permissions, CHECKS.get(aspect, ()), options.collection)
+    checks = (value_checks.check_new_values, *CHECKS.get(aspect, ()))
+    return AdmissionRule(Role(options.role), permissions, checks, options.collection)
 
 
 #: Admission rules by aspect. Creating or deleting a resource triggers the rules for all aspects of its collection.

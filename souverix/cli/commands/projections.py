@@ -33,6 +33,7 @@ def node_options(field: str = "node_filter") -> Decorator:
             "Include only nodes with this tag. Repeatable; all tags must match.",
             _make_match_all_filter("tags"),
             multiple=True,
+            type=_parse_tag_pattern,
         ),
         _filter_option(
             "--policy ID",
@@ -109,6 +110,10 @@ def _make_match_all_filter(field: str) -> Callable[[tuple[str, ...]], str]:
         return '"' + re.sub(r'["\\]', r"\\\g<0>", value) + '"'
 
     return lambda values: " AND ".join(f"{field}:{quote(value)}" for value in values)
+
+
+def _parse_tag_pattern(text: str) -> str:
+    return options.parse_tag_filter(text, has_wildcards=True)
 
 
 def _parse_policy_id(text: str) -> str:

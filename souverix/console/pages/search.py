@@ -14,6 +14,7 @@ from souverix.console.pages.domains import get_site
 from souverix.console.pages.nodes import fetch_node_page, quote_filter_value
 from souverix.console.pages.rollouts import format_rollout_state, rollout_url, rollouts_request
 from souverix.console.view import PageView, ignore_invalid_argument
+from souverix.typed_values import is_valid_id
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2, policy_pb2
 
 #: Maximum search length. The string appears up to seven times in a node filter, which is limited to 4096 bytes.
@@ -101,6 +102,8 @@ async def _search_nodes(client: AsyncClient, root: str, text: str, query: Mappin
 
 async def _has_node(client: AsyncClient, root: str, node: str, as_of_time: Timestamp | None) -> bool:
     """Returns whether a node with exactly this ID exists. It might not be on the first page of results."""
+    if not is_valid_id(node):
+        return False
     request = node_pb2.ListNodesRequest(
         domain=root, include_subtree=True, filter=f"id = {quote_filter_value(node)}", page_size=1, as_of_time=as_of_time
     )

@@ -34,7 +34,7 @@ def test_missing_setting_is_reported_with_its_option() -> None:
 
 @pytest.mark.parametrize("node", ["Edge", "-a", "a-", "a.b", "x" * 64])
 def test_a_node_id_is_checked(node: str) -> None:
-    with pytest.raises(SettingsInvalid, match="1 to 63 lower-case letters"):
+    with pytest.raises(SettingsInvalid, match="1 to 63 lowercase letters"):
         parse_settings(node=node)
 
 

@@ -1,0 +1,83 @@
+"""Applies the rules in `souverix.typed_values` to the tags, labels, versions and filters that a client writes.
+
+Release 0.1.0 accepted values that the rules reject, and its controllers can still replicate them. Such a value must not
+block other edits, a rollback or a conflict resolution. A value is therefore rejected only if the request supplies it
+and the record does not have it yet.
+"""
+
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple
+
+from controller.readmodel.filter_checks import check_filter_values
+from controller.rpc.admission.change import RecordChange
+from federation.errors import InvalidField, InvalidWrite
+from federation.events.aspects import DESIRED_STATE, JOIN_TOKEN
+from souverix.typed_values import LABEL_KEY, LABEL_VALUE, TAG, VERSION
+
+
+class _InvalidValue(NamedTuple):
+    """A value that breaks a rule. It compares equal wherever it is in a record."""
+
+    text: str
+    problem: str
+
+
+def check_new_values(change: RecordChange) -> None:
+    """Raises `InvalidField` if the request adds an invalid value to the record."""
+    if change.new is None or not (invalid_values := dict(_iter_invalid_values(change.new))):
+        return
+    requested = change.memoize(_InvalidValue, lambda: dict(_iter_invalid_values(change.request)))
+    stored = {} if change.old is None else dict(_iter_invalid_values(change.old))
+    for value, path in invalid_values.items():
+        if value in requested and value not in stored:
+            raise InvalidField(_PREFIXES.get(change.key.aspect, "spec.") + path, f"is invalid: {value.problem}")
+
+
+def _find_filter_problem(text: str) -> str:
+    try:
+        check_filter_values(text)
+    except InvalidWrite as error:
+        return str(error)
+    return ""
+
+
+#: The path of a record in its request, if that is not "spec".
+_PREFIXES: Final[dict[str, str]] = {DESIRED_STATE: "desired_state.", JOIN_TOKEN: ""}
+
+#: The checks for single strings, by field name. All fields named `tags` and `labels` are checked as well.
+_STRING_CHECKS: Final[dict[str, Callable[[str], str]]] = {
+    "souverix.v1.ArtifactSpec.version": VERSION.find_problem,
+    "souverix.v1.ComponentSpec.target_version": VERSION.find_problem,
+    "souverix.v1.JobSpec.node_filter": _find_filter_problem,
+    "souverix.v1.RolloutStrategy.condition": _find_filter_problem,
+    "souverix.v1.RolloutWave.node_filter": _find_filter_problem,
+}
+
+
+def _iter_invalid_values(message: Any, prefix: str = "") -> Iterator[tuple[_InvalidValue, str]]:
+    """Yields the invalid values in a message, at any depth, with their paths."""
+    for field, value in message.ListFields():
+        path, message_type = prefix + field.name, field.message_type
+        strings: list[tuple[str, str, Callable[[str], str]]] = []
+        if find_problem := _STRING_CHECKS.get(field.full_name):
+            strings = [(path, value, find_problem)]
+        elif field.name == "tags" and message_type is None:
+            strings = [(f"{path}[{index}]", tag, TAG.find_problem) for index, tag in enumerate(value)]
+        elif field.name == "labels" and field.is_repeated:
+            strings = [(path, key, LABEL_KEY.find_problem) for key in sorted(value)]
+            strings += [(path, value[key], LABEL_VALUE.find_problem) for key in sorted(value)]
+        elif message_type is not None and message_type.file.package != "google.protobuf":
+            for element_path, element in _iter_messages(field, value, path):
+                yield from _iter_invalid_values(element, f"{element_path}.")
+        for string_path, text, find_problem in strings:
+            if problem := find_problem(text):
+                yield _InvalidValue(text, problem), string_path
+
+
+def _iter_messages(field: Any, value: Any, path: str) -> Iterator[tuple[str, Any]]:
+    if not field.is_repeated:
+        yield path, value
+    elif not field.message_type.GetOptions().map_entry:
+        yield from ((f"{path}[{index}]", element) for index, element in enumerate(value))
+    elif field.message_type.fields_by_name["value"].message_type is not None:
+        yield from ((f"{path}.{key}", value[key]) for key in sorted(value))
