@@ -1,6 +1,8 @@
 """The `souverix-node join` command, which obtains a certificate, writes the configuration and starts the agent."""
 
 import asyncio
+import contextlib
+import ipaddress
 import json
 import socket
 import stat
@@ -32,9 +34,11 @@ from souverix.settings.toml_file import read_toml
 from souverix.trust.certificates import fingerprint
 from souverix.trust.files import Credentials, TrustFiles
 from souverix.trust.root_ca_rotation import must_renew
+from souverix.typed_values import ID
 from souverix.v1 import enrollment_pb2
 
 # Imported lazily to reduce the running agent's memory usage.
+lazy from souverix.node.diagnosis.check import check_host
 lazy from souverix.trust.evidence.pins import read_pins
 
 UNIT = "souverix-node"
@@ -43,6 +47,9 @@ UPDATES_UNIT = "souverix-updates"
 #: Timeout and poll interval in seconds while waiting for the new agent to connect to its controller.
 LINK_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.5
+
+#: The names of the loopback addresses, which a host without a name of its own reports.
+_PLACEHOLDER_HOST_NAMES = ("localhost", "localhost4", "localhost6", "ip6-localhost")
 
 
 @click.command("join", cls=StrictCommand, short_help="Join this host as a node, using a token or its TPM.")
@@ -136,15 +143,19 @@ def join(
                 "--root-fingerprint cannot be used with a token, which already contains the fingerprint"
             )
     new_settings = _find_missing_settings(config, join_token, state_dir, options)
-    if uses_tpm and not (options["node"] or (join_token and join_token.details.name)):
-        # Use the ID in the certificate, because hosts cloned from one image share a host name.
-        new_settings.pop("node", None)
+    if new_settings.get("node") == "":
+        if uses_tpm:
+            # Use the ID in the certificate, because hosts cloned from one image share a host name.
+            del new_settings["node"]
+        else:
+            new_settings["node"] = _derive_node_id(socket.gethostname())
     required_settings = () if join_token else ("controllers", "enrollment")
     settings = load_settings(config if config.exists() else None, new_settings, *required_settings)
     files = settings.tls
     if files is None or files != TrustFiles.in_directory(files.certificate.parent):
         raise SettingsInvalid(f"{config}: `tls` must be a directory")
     check_state_format(Path(settings.state_dir))
+    check_host(settings)
     pinned_signers = _read_pins(pins) if pins else None
     try:
         state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -197,7 +208,7 @@ def _read_pins(file: Path) -> bytes:
 def _find_missing_settings(
     config: Path, token: Token | None, state_dir: Path, options: dict[str, Any]
 ) -> dict[str, Any]:
-    """Returns the settings to add to the configuration file.
+    """Returns the settings to add to the configuration file. `node` is empty if no option or token names the node.
 
     Raises SettingsInvalid if the file conflicts with an option or the token.
     """
@@ -218,7 +229,7 @@ def _find_missing_settings(
                 "setting from the file"
             )
     defaults: dict[str, Any] = {
-        "node": socket.gethostname().partition(".")[0].lower(),
+        "node": "",
         "controllers": list(details.addresses),
         "enrollment": list(details.enrollment_addresses),
         "state_dir": str(state_dir),
@@ -240,6 +251,20 @@ def _find_missing_settings(
     return {
         name: requested_settings.get(name) or value for name, value in defaults.items() if name not in existing_settings
     }
+
+
+def _derive_node_id(host_name: str) -> str:
+    """Returns the short host name as a node ID. Raises SettingsInvalid if it is invalid or does not name this host."""
+    node = host_name.partition(".")[0].lower()
+    problem = ID.find_problem(node)
+    if node in _PLACEHOLDER_HOST_NAMES:
+        problem = "every host has that name"
+    with contextlib.suppress(ValueError):
+        ipaddress.ip_address(host_name)
+        problem = "it is an IP address"
+    if problem:
+        raise SettingsInvalid(f"cannot name the node after the host name {host_name!r}: {problem}; pass --node ID")
+    return node
 
 
 def _has_joined(files: TrustFiles, token: Token, node: str, enrollment_addresses: Sequence[str]) -> bool:

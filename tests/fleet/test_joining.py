@@ -10,7 +10,7 @@ from souverix.node.main import main as souverix_node
 from souverix.trust.errors import KeyUnreadable
 from souverix.trust.keys import read_signing_key, read_tls_key
 from souverix.v1 import controller_pb2
-from tests.fleet.fleet import ADMIN, RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.fleet import ADMIN, RECONNECT_TIME_S, Controller, Fleet, serve_agent
 from tests.fleet.replication import create_policy, only_peer
 from tests.fleet.runtime import Host, Output, run_command
 from tests.support.builders.signers import Signer, pins_text
@@ -154,3 +154,50 @@ def test_join_response_file_works_only_on_the_requesting_host(fleet: Fleet, tmp_
     fleet.partition(island)
     fleet.launch(island)
     assert "replica is ready" in island.run("health", "--config", island.settings_file).out
+
+
+def test_a_clone_that_joins_under_a_new_name_keeps_its_token_until_it_can_start(fleet: Fleet, tmp_path: Path) -> None:
+    original = fleet.add_node("template")
+    original.stop()
+    clone = Host("template", tmp_path / "clone", serve_agent, fleet.root)
+    shutil.copytree(original.directory, clone.directory)
+    clone.configure({"node": "n2", "state_dir": str(clone.data_dir), "tls": str(clone.data_dir / "tls")})
+    token = fleet.root.create_token("--node", "n2")
+    join = ("join", token, "--replace", "--config", clone.settings_file, "--state-dir", clone.data_dir)
+
+    assert "belongs to template, not to n2" in run_command(souverix_node, join, code=2).err
+
+    shutil.rmtree(clone.data_dir)
+    run_command(souverix_node, join)
+    fleet.launch(clone)
+    assert "n2" in fleet.root.node_ids("mode = LIVE")
+
+
+def test_a_host_whose_name_is_taken_or_meaningless_is_told_to_choose_a_node_id(
+    fleet: Fleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    token = fleet.root.create_token("--uses", "10")
+
+    def join(host_name: str, *options: str, code: int = 0) -> Output:
+        monkeypatch.setattr("socket.gethostname", lambda: host_name)
+        files = ("--config", tmp_path / f"{host_name}.toml", "--state-dir", tmp_path / host_name)
+        return run_command(souverix_node, ("join", token, *files, *options), code)
+
+    join("GW1.oslo.example")
+    for host_name in ("gw1.bergen.example", "localhost.localdomain", "10.0.0.5", "gw_2"):
+        assert "--node ID" in join(host_name, code=2).err
+    join("gw1.bergen.example", "--node", "gw1-bergen")
+
+    fleet.advance(seconds=2)
+    assert fleet.root.node_ids() == ["gw1", "gw1-bergen"]
+
+
+def test_a_repeated_token_request_returns_the_first_token(fleet: Fleet) -> None:
+    command = "create token --node edge-1 --valid-for 2h --request-id first -o json"
+    first = fleet.root.ctl(command).json
+    fleet.advance(seconds=5)
+
+    repeated = fleet.root.ctl(command).json
+
+    assert (repeated["token"], repeated["receipt"]["repeatedRequest"]) == (first["token"], True)
+    assert "REQUEST_ID_REUSED" in fleet.root.ctl(command.replace("edge-1", "edge-2"), code=None).err

@@ -273,8 +273,8 @@ def name_taken_error(node: str) -> EnrollmentRejected:
     """Builds the error for a machine that requests a name that is already in use."""
     return EnrollmentRejected(
         "ENROLLMENT_NAME_TAKEN",
-        f"node name {node} is already in use; to enroll a machine as this node, create a token with "
-        f"`souverixctl create token --node {node}`",
+        f"node name {node} is already in use; to add this machine as another node, run the command again with "
+        f"`--node ID`; only if it replaces that node, use a token from `souverixctl create token --node {node}`",
         subject=f"nodes/{node}",
     )
 

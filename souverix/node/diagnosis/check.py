@@ -26,6 +26,12 @@ from souverix.telemetry.startup import import_exporters
 from souverix.trust.evidence.pins import read_pins
 from souverix.trust.identity import Kind
 
+#: Linux reads no more of a #! line.
+_MAX_SHEBANG_BYTES = 256
+
+_CRLF_PROBLEM = "has CRLF line endings, which break its #! line"
+_CRLF_REMEDY = "convert the file to LF line endings, for example with dos2unix"
+
 
 @dataclass(frozen=True, slots=True)
 class Installation:
@@ -73,15 +79,26 @@ class LoadedInstallation:
 def load_installation(installation: Installation) -> LoadedInstallation:
     """Runs the startup checks. Raises OperatorActionRequired or StateUnavailable if startup would fail."""
     settings, path = installation.read_settings(), installation.state_dir
-    if problem := explain_unwritable(path):
-        raise StateDirUnusable(f"cannot use state directory {path}: {problem}")
+    check_host(settings)
     keys = _read_agent_keys(path)
     node = resolve_node_id(settings, list(keys))
-    check_owner(path, list(keys), node)
     certificate = None
     if settings.tls is not None:
         kinds = (Kind.RELAY,) if installation.is_relay else AGENT_KINDS
         certificate = load_agent_certificate(settings.tls, node, kinds)
+    return LoadedInstallation(replace(settings, node=node), certificate, keys.get(node, b""))
+
+
+def check_host(settings: Settings) -> None:
+    """Runs the startup checks that need no certificate, so that `join` can run them before it uses its token.
+
+    Raises OperatorActionRequired or StateUnavailable if startup would fail.
+    """
+    path = Path(settings.state_dir)
+    if problem := explain_unwritable(path):
+        raise StateDirUnusable(f"cannot use state directory {path}: {problem}")
+    if settings.node:  # Otherwise, the agent runs as the node that owns the directory.
+        check_owner(path, list(_read_agent_keys(path)), settings.node)
     for setting, address in get_listen_addresses(settings).items():
         if problem := explain_unbindable(address):
             raise SettingsInvalid(f"{setting}: cannot listen on {address}: {problem}")
@@ -89,7 +106,6 @@ def load_installation(installation: Installation) -> LoadedInstallation:
         import_exporters(settings.telemetry)
     except TelemetryUnavailable as error:
         raise SettingsInvalid(str(error)) from error
-    return LoadedInstallation(replace(settings, node=node), certificate, keys.get(node, b""))
 
 
 def find_config_warnings(settings: Settings) -> Iterator[Finding]:
@@ -111,14 +127,19 @@ def find_config_warnings(settings: Settings) -> Iterator[Finding]:
             yield Finding(
                 CheckStep.SETTINGS, CheckOutcome.WARNING, message, "install the executable or correct the path"
             )
+        elif program and _has_crlf_shebang(Path(program)):
+            yield _warning(f"{setting}: {program} {_CRLF_PROBLEM}", _CRLF_REMEDY)
     for name, component in settings.components.items():
         if (directory := component.environment.get("DIRECTORY")) and _is_missing(directory):
             message = f"components.{name}: DIRECTORY {directory} does not exist, so the component cannot be updated"
             yield _warning(message, "create the directory or correct the path")
     # The scripts of releases are not part of the configuration, and their problems are reported to the controller.
     without_releases = replace(settings.service_settings, scripts=replace(settings.scripts, allow_releases=False))
-    for problem in ScriptSources(without_releases, Path(settings.state_dir)).list_scripts().problems:
+    sources = ScriptSources(without_releases, Path(settings.state_dir))
+    for problem in sources.list_scripts().problems:
         yield _warning(f"scripts.directories: {problem}", "see docs/reference/scripts.md")
+    for script in filter(_has_crlf_shebang, sources.list_programs()):
+        yield _warning(f"scripts.directories: {script} {_CRLF_PROBLEM}", _CRLF_REMEDY)
     if settings.applications.updaters and (problem := _find_applications_problem(settings)):
         message = f"applications.directory: cannot install applications: {problem}"
         remedy = "use a directory that is writable only by the user that runs updates, or set use_updater_service"
@@ -128,6 +149,16 @@ def find_config_warnings(settings: Settings) -> Iterator[Finding]:
         yield Finding(
             CheckStep.SETTINGS, CheckOutcome.WARNING, message, "make the service user the owner of the directory"
         )
+
+
+def _has_crlf_shebang(program: Path) -> bool:
+    """Returns whether a program's #! line ends with a carriage return, which the kernel reads as part of the line."""
+    try:
+        with program.open("rb") as file:
+            line = file.readline(_MAX_SHEBANG_BYTES)
+    except OSError:
+        return False
+    return line.startswith(b"#!") and line.endswith(b"\r\n")
 
 
 def _is_missing(path: str) -> bool:

@@ -298,7 +298,7 @@ def check_owner(path: Path, stored_nodes: list[str], node: str) -> None:
         raise StateDirUnusable(
             f"state directory {path} belongs to "
             f"{', '.join(stored_nodes[:3])}{'…' if len(stored_nodes) > 3 else ''}, not to {node}; each node needs "
-            "its own --state-dir"
+            "its own --state-dir. On a cloned machine, stop the agent and delete the directory before you join"
         )
 
 

@@ -2,6 +2,7 @@
 
 import os
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,7 +13,7 @@ from souverix.node.errors import CommandRejected
 from souverix.node.scripts import service
 from souverix.node.scripts.protocol import Invocation, Operation, Request
 from souverix.node.scripts.sources import ScriptSources
-from souverix.node.settings import Settings
+from souverix.node.settings import DecommissioningSettings, Settings
 from souverix.node.updates.declaration import ScriptSettings, UpdaterServiceSettings
 from souverix.scripts import MAX_PROBLEMS, MAX_SCRIPTS
 from tests.support.builders.scripts import write_script
@@ -124,6 +125,30 @@ def test_the_check_command_warns_about_scripts(tmp_path: Path) -> None:
         Settings(state_dir="/nowhere", scripts=ScriptSettings(directories=(str(tmp_path),)))
     )
     assert "test is not executable" in warning.message
+
+
+def test_the_check_command_warns_about_crlf_in_scripts_and_hooks(tmp_path: Path) -> None:
+    write_script(tmp_path, "unix")
+    program = write_script(tmp_path, "windows")
+    program.write_bytes(b"#!/bin/sh\r\ntrue\r\n")
+    settings = Settings(
+        state_dir="/nowhere",
+        scripts=ScriptSettings(directories=(str(tmp_path),)),
+        decommissioning=DecommissioningSettings(wipe_data=str(program)),
+    )
+    assert [warning.message.partition(" has CRLF")[0] for warning in find_config_warnings(settings)] == [
+        f"decommissioning.wipe_data: {program}",
+        f"scripts.directories: {program}",
+    ]
+
+
+def test_home_is_that_of_the_user_and_is_not_inherited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_script(tmp_path, "test")
+    monkeypatch.setenv("HOME", "/inherited")
+    monkeypatch.setattr("pwd.getpwuid", lambda _: SimpleNamespace(pw_dir="/home/agent"))
+    assert prepare(get_sources(tmp_path)).environment["HOME"] == "/home/agent"
+    monkeypatch.setattr("pwd.getpwuid", {}.__getitem__)
+    assert prepare(get_sources(tmp_path)).environment["HOME"] == "/"
 
 
 def test_the_catalogue_is_bounded(tmp_path: Path) -> None:
