@@ -1,8 +1,6 @@
 """Pagination and CSV export for lists."""
 
 import copy
-import csv
-import io
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -11,6 +9,7 @@ from urllib.parse import urlencode
 from google.protobuf.timestamp_pb2 import Timestamp
 from starlette.responses import Response, StreamingResponse
 
+from souverix.cli.output.csv_writer import format_csv
 from souverix.client import AsyncClient, BadInput
 from souverix.console.view import PageView
 
@@ -161,16 +160,10 @@ def export_csv(view: PageView, key: str, name: str) -> Response:
 
 
 def _format_csv(rows: Iterable[Iterable[object]]) -> str:
-    text = io.StringIO()
-    csv.writer(text).writerows(map(_format_cell, row) for row in rows)
-    return text.getvalue()
+    return format_csv((map(_format_cell, row) for row in rows), line_end="\r\n")
 
 
 def _format_cell(value: object) -> object:
     if isinstance(value, Timestamp):
         return Timestamp(seconds=value.seconds).ToJsonString() if value.seconds else ""
-    if value is None or isinstance(value, int | float):
-        return value
-    # Prevent CSV injection: spreadsheets would evaluate untrusted strings from nodes and users as formulas.
-    text = str(value)
-    return f"'{text}" if text.lstrip().startswith(("=", "+", "-", "@")) else text
+    return value

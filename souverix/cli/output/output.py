@@ -14,9 +14,6 @@ from contextlib import AbstractContextManager
 from functools import lru_cache
 from typing import IO, Any, TextIO
 
-# Imported lazily: rarely needed.
-lazy import csv
-
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 from rich.cells import cell_len, chop_cells
@@ -34,8 +31,12 @@ from souverix.cli.output.table import EMPTY_CELL, RenderedCell, Table, Wide, get
 from souverix.client.errors import ApiError, ClientError
 from souverix.formatting import normalize_numbers
 
+# Imported lazily: rarely needed.
+lazy from souverix.cli.output.csv_writer import Numeral, format_csv
+
 # Wide enough that rich never truncates or wraps a result. The `table` module fits tables to the terminal.
 RESULT_WIDTH = 100_000
+_NEGATIVE_NUMBER = re.compile(r"-[0-9]+(?:\.[0-9]+)?")
 # Control characters that JSON does not escape, and that could affect a terminal.
 _UNSAFE_IN_JSON = re.compile("[\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
 # Matches client setting names in messages, so that they can be replaced with the equivalent CLI option.
@@ -318,7 +319,8 @@ class Output:
 
 
 def _write_csv(file: IO[str], rows: Iterable[Sequence[str]]) -> None:
-    csv.writer(file, lineterminator="\n").writerows(rows)
+    cells = ((Numeral(cell) if _NEGATIVE_NUMBER.fullmatch(cell) else cell for cell in row) for row in rows)
+    file.write(format_csv(cells, line_end="\n"))
 
 
 def _escape_json(text: str) -> str:

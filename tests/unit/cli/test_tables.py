@@ -115,6 +115,12 @@ def test_csv_has_one_table_and_no_other_text(capsys: pytest.CaptureFixture[str])
     assert "only the first table" in err
 
 
+def test_csv_keeps_text_from_becoming_a_formula(capsys: pytest.CaptureFixture[str]) -> None:
+    formulas = ["=1+1", "+47", "-1+1", "@A1", " =1"]
+    Output(Format.CSV).table(("ID", "VALUE"), [["n1", text] for text in (*formulas, "-70.50")], "")
+    assert capsys.readouterr().out.splitlines()[1:] == [*(f"n1,'{text}" for text in formulas), "n1,-70.50"]
+
+
 def test_header_is_repeated_on_a_terminal_when_column_widths_change(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
