@@ -103,6 +103,7 @@ nav:
       - reference/policies.md
       - reference/twins.md
       - reference/resource-files.md
+      - reference/input-files.md
       - reference/commands.md
       - reference/scripts.md
       - reference/certificates.md

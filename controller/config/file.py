@@ -14,10 +14,10 @@ from controller.config.sections import (
 )
 from souverix.dial.proxies import join_host_port, parse_ip, split_host_port
 from souverix.formats.backup.keys import parse_recipient
+from souverix.inputs.toml import read_toml
 from souverix.pkcs11.uri import KeyUri
 from souverix.settings.addresses import find_port_conflicts, is_loopback, is_private_url, parse_host
 from souverix.settings.declaration import from_table
-from souverix.settings.toml_file import read_toml
 from souverix.trust.errors import KeyUnreadable
 
 #: Sections that support per-domain overrides, which inherit their defaults from the section.

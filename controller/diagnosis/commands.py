@@ -40,7 +40,7 @@ def _resolve_config_path(context: click.Context, parameter: click.Parameter, pat
 def _is_controller_config(path: Path) -> bool:
     """Returns whether a file has a [controller] section. Avoids parsing, so that invalid files are found too."""
     try:
-        return re.search(rb"(?m)^\s*\[controller]", path.read_bytes()) is not None
+        return re.search(r"(?m)^\s*\[controller]", path.read_text("utf-8-sig", "replace")) is not None
     except OSError:
         return False
 

@@ -18,6 +18,7 @@ from souverix.formats.bundle.root_chain import (
     read_chain,
     read_genesis,
 )
+from souverix.inputs.secrets import read_passphrase
 from souverix.internal.v1.records_pb2 import Genesis
 from souverix.pkcs11.keys import as_signing_key, open_key, read_key_argument
 from souverix.pkcs11.options import ask_pin
@@ -69,7 +70,7 @@ def genesis_command(
     for a planned key change.
     """
     try:
-        passphrase = passphrase_file.readline().rstrip(b"\r\n") if passphrase_file else None
+        passphrase = read_passphrase(passphrase_file) if passphrase_file else None
         root = load_root_key(root_key, passphrase)
         if key and controller and not (grant or previous):
             genesis = create_genesis(root, Ed25519Signer.load(key), controller, domain)

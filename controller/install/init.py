@@ -19,6 +19,8 @@ from federation.limits.values import check_id
 from souverix.agent.v1 import join_pb2
 from souverix.dial.proxies import join_host_port
 from souverix.formats.backup.keys import new_key
+from souverix.inputs.secrets import read_password
+from souverix.inputs.text import InputError
 from souverix.join.token import Token
 from souverix.pkcs11.keys import ensure_ca_key, ensure_signing_key
 from souverix.pkcs11.options import ask_pin, new_key_option
@@ -89,7 +91,10 @@ def init_command(
         certificate = root.issue_ca(key.public_key(), domain, now)
         ca = IssuingCa(key, (certificate, root.certificate))
         random_passphrase = secrets.token_urlsafe(PASSPHRASE_BYTES).encode()
-        passphrase = passphrase_file.readline().rstrip(b"\r\n") if passphrase_file else random_passphrase
+        try:
+            passphrase = read_password(passphrase_file).encode() if passphrase_file else random_passphrase
+        except InputError as error:
+            raise click.ClickException(f"--passphrase-file: {error}") from error
         backup_identity, backup_key = new_key()
         offline_files = {
             "root-key.pem": to_pem(signing_key, passphrase),

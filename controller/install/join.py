@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, BinaryIO, TextIO
+from typing import Any, BinaryIO
 
 import click
 from cryptography import x509
@@ -95,7 +95,7 @@ def _parse_addresses(context: object, parameter: object, values: Sequence[str]) 
 @installation_options
 def join_command(
     token: str,
-    token_file: TextIO | None,
+    token_file: BinaryIO | None,
     admins: tuple[str, ...],
     enrollment_addresses: tuple[str, ...],
     parent_addresses: tuple[str, ...],

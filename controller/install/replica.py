@@ -7,7 +7,6 @@ transferred offline.
 
 import asyncio
 import shutil
-import tomllib
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -34,6 +33,8 @@ from souverix.diagnosis.service import explain_unwritable
 from souverix.dial.proxies import join_host_port
 from souverix.formats.backup.layout import FILES, MEMBERSHIP, ORIGIN_LABEL, ORIGIN_PROOF, TRUST_BUNDLE, InvalidBackup
 from souverix.formats.backup.reader import BackupReader
+from souverix.inputs.text import decode_text
+from souverix.inputs.toml import parse_toml
 from souverix.join.child import format_request_file
 from souverix.join.errors import JoinRejected
 from souverix.join.listener import PinnedRoots
@@ -171,7 +172,7 @@ def _install(
     with as_service_user():
         store = KeyStore(installation.data_dir)
         installation.write_certificate(store, ca, reader.manifest.controller)
-    text = _adapt_config(files["configuration"].decode(), token, installation, log)
+    text = _adapt_config(decode_text(files["configuration"]), token, installation, log)
     write_referenced_files(files, installation.load_draft(text), installation.config_dir)
     # Reload: the files just written can affect the configuration.
     config = installation.load_draft(text)
@@ -231,7 +232,7 @@ def _write_keys(files: dict[str, bytes], token: Token, installation: Installatio
 
 def _adapt_config(text: str, token: Token, installation: Installation, log: dict[str, str]) -> str:
     """Adapts the leader's configuration file for the new replica."""
-    leader_config = tomllib.loads(text)
+    leader_config = parse_toml(text.encode())
     if bool(leader_config.get("log", {}).get("member_address")) != token.details.runs_etcd:
         raise JoinRejected(
             "the controller's log backend has changed since the token was created. Run `souverixctl delete replica "

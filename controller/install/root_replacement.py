@@ -30,6 +30,7 @@ from federation.events.incarnations import get_preceding_incarnation
 from federation.rules.root_key_rotation import InvalidRootChain, RootChain
 from souverix.diagnosis.service import Service
 from souverix.formats.bundle.root_chain import MAX_GENESIS_BYTES, InvalidRootFile, read_chain, read_genesis
+from souverix.inputs.secrets import read_passphrase
 from souverix.internal.v1.records_pb2 import Genesis, RootReplacement
 from souverix.pkcs11.keys import ensure_ca_key, read_ca_key
 from souverix.pkcs11.options import ask_pin
@@ -40,7 +41,7 @@ from souverix.trust.ca import IssuingCa, ServerNames
 from souverix.trust.files import CA_KEY_FILE, is_ca_key_encrypted, read_ca, write_ca, write_file
 from souverix.trust.generations import next_generation
 from souverix.trust.identity import Kind
-from souverix.trust.keys import Ed25519Verifier, TlsKey, new_tls_key, to_pem
+from souverix.trust.keys import MAX_KEY_BYTES, Ed25519Verifier, TlsKey, match_passphrase, new_tls_key, to_pem
 from souverix.v1.backup_pb2 import Backup
 from souverix.v1.signing_key_pb2 import RootKeyRotation
 
@@ -74,7 +75,7 @@ class KeyReplacement:
                 f"--root-key must be a file, because {LAST_GENESIS_FILE} is kept beside it; for a key "
                 "in an HSM, pass a file that contains its URI, such as offline/root-key.pem"
             )
-        passphrase = passphrase_file.readline().rstrip(b"\r\n") if passphrase_file else None
+        passphrase = read_passphrase(passphrase_file) if passphrase_file else None
         self._config, self._ca_dir = config, ca_dir
         self._root_key_file, self._root_key = root_key, load_root_key(str(root_key), passphrase)
         self._rotations: Sequence[RootKeyRotation] = read_chain(root_chain.read_bytes()).rotations if root_chain else ()
@@ -82,7 +83,11 @@ class KeyReplacement:
         self._passphrase: bytes | None = None
         if config.tls is not None:
             if is_ca_key_encrypted(ca_dir):
-                self._passphrase = passphrase or ask_pin(f"Passphrase for {ca_dir / CA_KEY_FILE}")
+                key_file = ca_dir / CA_KEY_FILE
+                # The new CA key gets exactly the passphrase of this key.
+                self._passphrase = match_passphrase(
+                    read_bounded(key_file, MAX_KEY_BYTES), passphrase or ask_pin(f"Passphrase for {key_file}")
+                )
             self._root_ca = read_ca(ca_dir, self._passphrase, utc_now(), partial(read_ca_key, ask_pin=ask_pin))
 
     def run(self, backup: Backup, service: Service) -> None:

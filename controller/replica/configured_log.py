@@ -24,6 +24,8 @@ from controller.eventlog.sqlite_log import SqliteLog
 from controller.readmodel.store.connections import StoreConnections
 from controller.replica.data_format import DATA_FORMAT, check_data_format
 from souverix.files import make_private_directory
+from souverix.inputs.secrets import decode_token
+from souverix.inputs.text import InputError
 
 _log = logging.getLogger(__name__)
 
@@ -184,10 +186,12 @@ def _build_etcd_access(settings: LogSection) -> EtcdAccess:
     password = None
     if section.user:
         try:
-            secret = Path(section.password_file).read_text().strip()
+            secret = decode_token(Path(section.password_file).read_bytes())
         except OSError as error:
             raise ConfigError(
                 f"failed to read log.access.password_file {section.password_file!r}: {error.strerror}"
             ) from error
+        except InputError as error:
+            raise ConfigError(f"log.access.password_file {section.password_file!r}: {error}") from error
         password = EtcdPassword(section.user, secret)
     return EtcdAccess(settings.endpoints, tls, password, section.allow_lossy_versions)

@@ -11,16 +11,21 @@ from google.protobuf.message import Message
 from google.protobuf.struct_pb2 import Struct
 
 from souverix.cli.field_errors import PARSE_ERRORS, FieldError, field_errors, iter_empty_sequences
-from souverix.cli.output.document_values import Secret
-from souverix.cli.output.json_yaml import find_field_line, read_document_text, read_documents_text, read_flag_value
+from souverix.cli.output.json_yaml import read_flag_value
 from souverix.client.errors import BadInput
+from souverix.inputs.document_values import Secret
+from souverix.inputs.documents import parse_documents
+from souverix.inputs.secrets import decode_secret
+from souverix.inputs.text import MAX_INPUT_BYTES, InputError, check_size, decode_text
 from souverix.protojson import parse_message
 from souverix.selections import iter_blank_keys
 from souverix.trust.bounded_files import read_bounded
 
-# Controllers reject events larger than 1 MiB, so a file beyond this limit cannot be a valid document.
-MAX_INPUT_BYTES = 4 * 1024 * 1024
+# Imported lazily: most commands read no YAML.
+lazy from souverix.inputs.yaml_dialect import find_field_line
 
+#: The file name that stands for standard input.
+STDIN = "-"
 
 #: A function that encrypts a secret, given its plaintext and field path. Raises BadInput.
 Encrypt = Callable[[str, tuple[str, ...]], str]
@@ -152,17 +157,19 @@ def read_document(path: str, encrypt: Encrypt = reject_secret) -> dict[str, Any]
 
     Raises BadInput and FilesUnusable.
     """
-    location, text = read_text(path)
-    return encrypt_mapping(read_document_text(text, location), location, encrypt)
-
-
-def read_documents(path: str, encrypt: Encrypt) -> Iterator[tuple[Location, dict[str, Any]]]:
-    """Yields (location, mapping) for each non-empty document in a multi-document file.
-
-    Raises BadInput and FilesUnusable.
-    """
     file, text = read_text(path)
-    for document_number, document in enumerate(read_documents_text(text, file), 1):
+    with prefix_errors(file):
+        documents = [document for document in parse_documents(text, Path(file)) if document is not None]
+    if len(documents) > 1:
+        raise BadInput(f"{file} contains {len(documents)} documents", "provide a file with a single document")
+    return encrypt_mapping(documents[0] if documents else None, file, encrypt)
+
+
+def iter_documents(file: str, text: str, encrypt: Encrypt) -> Iterator[tuple[Location, dict[str, Any]]]:
+    """Yields (location, mapping) for each non-empty document in the result of `read_text`. Raises BadInput."""
+    with prefix_errors(file):
+        documents = parse_documents(text, Path(file))
+    for document_number, document in enumerate(documents, 1):
         if document is not None:
             location = Location(file, text, document_number)
             with prefix_errors(location):
@@ -172,9 +179,14 @@ def read_documents(path: str, encrypt: Encrypt) -> Iterator[tuple[Location, dict
 
 @contextmanager
 def prefix_errors(location: Location | str) -> Iterator[None]:
-    """Prefixes the message of any BadInput raised in the block with `location`, and with the line of a `BadField`."""
+    """Prefixes the message of any BadInput raised in the block with `location`, and with the line of a `BadField`.
+
+    An `InputError` also becomes a BadInput.
+    """
     try:
         yield
+    except InputError as error:
+        raise BadInput(f"{location}: {error}") from error
     except BadInput as error:
         if isinstance(error, BadField) and isinstance(location, Location):
             location = location.describe_field(error.path)
@@ -189,19 +201,21 @@ def encrypt_mapping(document: Any, location: str, encrypt: Encrypt) -> dict[str,
     return document
 
 
-def read_text(path: str) -> tuple[str, str]:
-    """Returns the display name and content of a UTF-8 file (`-` for stdin).
+def read_bytes(path: str) -> tuple[str, bytes]:
+    """Returns the display name and content of a file (`-` for stdin). Raises BadInput and FilesUnusable."""
+    if path != STDIN:
+        return path, read_bounded(Path(path), MAX_INPUT_BYTES)
+    display_name, data = "standard input", sys.stdin.buffer.read(MAX_INPUT_BYTES + 1)
+    with prefix_errors(display_name):
+        check_size(data)
+    return display_name, data
 
-    Raises BadInput and FilesUnusable.
-    """
-    display_name = "standard input" if path == "-" else path
-    data = sys.stdin.buffer.read(MAX_INPUT_BYTES + 1) if path == "-" else read_bounded(Path(path), MAX_INPUT_BYTES)
-    if len(data) > MAX_INPUT_BYTES:
-        raise BadInput(f"{display_name} is larger than {MAX_INPUT_BYTES} bytes")
-    try:
-        return display_name, data.decode("utf-8")
-    except UnicodeDecodeError as error:
-        raise BadInput(f"{display_name} is not UTF-8 text: {error.reason} at byte {error.start}") from error
+
+def read_text(path: str) -> tuple[str, str]:
+    """Returns the display name and text of a file (`-` for stdin). Raises BadInput and FilesUnusable."""
+    display_name, data = read_bytes(path)
+    with prefix_errors(display_name):
+        return display_name, decode_text(data)
 
 
 def read_secret(assignment: str) -> tuple[str, str]:
@@ -210,8 +224,9 @@ def read_secret(assignment: str) -> tuple[str, str]:
     One trailing newline is removed, because editors usually add one.
     """
     key, path = split_assignment(assignment)
-    display_name, text = read_text(path)
-    secret = text.removesuffix("\n").removesuffix("\r")
+    display_name, data = read_bytes(path)
+    with prefix_errors(display_name):
+        secret = decode_secret(data)
     if not secret:
         raise BadInput(f"failed to read the secret: {display_name} is empty", "provide a non-empty secret")
     return key, secret

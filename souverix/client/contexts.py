@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import Any, NamedTuple, Self
 from urllib.parse import quote
 
-# Imported lazily: not needed if an option or variable sets the server.
-lazy import tomllib
-
 from souverix.client.errors import BadInput
 from souverix.client.reasons import AUDIT_METADATA
 from souverix.formatting import parse_duration_ms
+from souverix.inputs.secrets import decode_token
+from souverix.inputs.text import InputError
+from souverix.inputs.toml import parse_toml
 
 #: The environment variable that overrides the contexts file path, and the default path.
 CONTEXTS_VARIABLE = "SOUVERIX_CONTEXTS"
@@ -206,7 +206,7 @@ class ContextsFile(NamedTuple):
         """Reads the file, treating a missing file as empty. Raises `BadInput` if it is unreadable or invalid."""
         path = Path(os.environ.get(CONTEXTS_VARIABLE) or CONTEXTS_FILE).expanduser()
         try:
-            document = tomllib.loads(path.read_text(encoding="utf-8"))
+            document = parse_toml(path.read_bytes())
             contexts = {name: dict(table) for name, table in dict(document.get("contexts", {})).items()}
         except FileNotFoundError:
             return cls(path, "", {})
@@ -302,9 +302,11 @@ def _read_secret(file: str) -> bytes:
 
 def _read_token(file: str) -> str:
     try:
-        token = _read_secret(file).decode(errors="replace").strip()
+        token = decode_token(_read_secret(file))
     except OSError as error:
         raise BadInput(f"{file}: {error.strerror}", "specify the token file created by your OIDC login") from error
+    except InputError as error:
+        raise BadInput(f"{file}: {error}") from error
     if not _TOKEN.fullmatch(token):
         raise BadInput(
             f"{file} does not contain a valid JWT", "the file must contain only the token: HEADER.CLAIMS.SIGNATURE"

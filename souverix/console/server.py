@@ -9,7 +9,7 @@ from pathlib import Path
 import httpx
 import uvicorn
 
-from souverix.client import Context
+from souverix.client import BadInput, Context
 from souverix.console.app import Renderer
 from souverix.console.login_codes import LoginCodes
 from souverix.console.oidc import OidcClient
@@ -18,6 +18,8 @@ from souverix.console.sessions import SessionStore
 from souverix.console.settings import ConsoleSettings, TlsSection
 from souverix.console.sign_in import RETURN_PATH, SignInAuthenticator
 from souverix.dial.proxies import httpx_options
+from souverix.inputs.secrets import decode_token
+from souverix.inputs.text import InputError
 from souverix.tasks import restart_on_failure, spawn
 
 #: The shutdown grace period for in-flight requests.
@@ -42,7 +44,10 @@ class SharedConsole:
         self.settings = settings
         controller, sign_in = settings.controller, settings.sign_in
         file = sign_in.client_secret_file if sign_in is not None else ""
-        self._secret = Path(file).read_text("utf-8").strip() if file else ""
+        try:
+            self._secret = decode_token(Path(file).read_bytes()) if file else ""
+        except InputError as error:
+            raise BadInput(f"{file}: {error}") from error
         self._provider_tls = _load_provider_tls(sign_in.ca if sign_in is not None else "")
         self._context = Context(
             server=",".join(controller.addresses),

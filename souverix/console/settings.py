@@ -4,9 +4,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
+from souverix.inputs.toml import read_toml
 from souverix.settings.addresses import Address, is_loopback, is_private_url, parse_host
 from souverix.settings.declaration import Rule, at_least, from_table, max_entries
-from souverix.settings.toml_file import read_toml
 
 
 def _is_origin(url: str) -> bool:

@@ -114,7 +114,7 @@ class Redaction:
         """Registers the contents of key, password and token files. Unreadable files are skipped."""
         for path in paths:
             with contextlib.suppress(OSError), path.open("rb") as file:
-                text = file.read(MAX_SECRET_FILE_BYTES).decode(errors="replace")
+                text = file.read(MAX_SECRET_FILE_BYTES).decode("utf-8-sig", "replace")
                 self.add(text.replace("\\n", "\n"))  # Keys embedded in JSON have escaped newlines.
 
     def add_environment(self, environment: Mapping[str, str]) -> None:

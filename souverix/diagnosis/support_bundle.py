@@ -15,7 +15,7 @@ from souverix.diagnosis.findings import Finding, as_text
 from souverix.diagnosis.logs import MAX_LOG_BYTES, read_log_tail
 from souverix.diagnosis.redaction import Redaction
 from souverix.files import write_durably
-from souverix.settings.toml_file import read_toml
+from souverix.inputs.toml import read_toml
 
 #: Maximum number of logs. At `MAX_LOG_BYTES` each, the bundle remains small enough to email.
 MAX_LOGS = 8
@@ -29,7 +29,7 @@ def read_redacted_settings(file: Path, kind: type, redaction: Redaction) -> dict
     try:
         return redaction.redact_settings(kind, read_toml(file))
     except ValueError as error:
-        return {"error": f"{file} {error}"}
+        return {"error": f"{file}: {error}"}
 
 
 def write_bundle(

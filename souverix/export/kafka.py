@@ -6,6 +6,8 @@ Kafka 4.4.0 and confluent-kafka 2.16.2.
 """
 
 import asyncio
+import errno
+import io
 import logging
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
@@ -31,6 +33,8 @@ from confluent_kafka.cimpl import NewTopic
 from souverix.client.connections import MAX_REPLY_BYTES
 from souverix.export.port import KafkaFailure, Record, Topic, TopicInfo
 from souverix.export.settings import KafkaSection
+from souverix.inputs.secrets import read_password
+from souverix.inputs.text import InputError
 
 #: Well above the 11 s for which the loss of a partition's leader was seen to pause a transaction. It is also how long
 #: an exporter that dies during a transaction delays `read_committed` consumers.
@@ -96,10 +100,13 @@ def build_client_config(settings: KafkaSection) -> dict[str, Any]:
         "allow.auto.create.topics": "false",
     }
     if settings.sasl:
-        password = _read_setting_file("sasl.password_file", settings.sasl.password_file)
+        file = settings.sasl.password_file
+        try:
+            config["sasl.password"] = read_password(io.BytesIO(_read_setting_file("sasl.password_file", file)))
+        except InputError as error:
+            raise OSError(errno.EILSEQ, f"cannot read kafka.sasl.password_file: {error}", str(file)) from error
         config["sasl.mechanism"] = settings.sasl.mechanism
         config["sasl.username"] = settings.sasl.username
-        config["sasl.password"] = password.decode().rstrip("\r\n")
     return {name: value for name, value in config.items() if value}
 
 

@@ -5,9 +5,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated
 
+from souverix.inputs.toml import read_toml
 from souverix.settings.addresses import Address, is_loopback, parse_host
 from souverix.settings.declaration import Rule, at_least, from_table, one_of
-from souverix.settings.toml_file import read_toml
 from souverix.telemetry.settings import TelemetrySettings
 from souverix.typed_values import ID
 

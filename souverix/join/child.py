@@ -11,7 +11,7 @@ from google.protobuf.message import DecodeError
 from souverix.agent.v1 import join_pb2
 from souverix.join.errors import JoinRejected
 from souverix.join.listener import VerifiedController, call_join_method, call_token_issuer
-from souverix.join.token import MAX_FILE_CHARACTERS, Token, find_token
+from souverix.join.token import Token, find_token, read_token_file
 from souverix.trust.certificates import parse_der
 from souverix.trust.errors import TrustError
 from souverix.trust.keys import TlsKey
@@ -72,9 +72,9 @@ def format_request_file(token: Token, request: JoinRequest) -> str:
     return f"{token.text}\n{base64.b64encode(request.SerializeToString()).decode()}\n"
 
 
-def read_request(file: IO[str]) -> tuple[Token, JoinRequest]:
+def read_request(file: IO[bytes]) -> tuple[Token, JoinRequest]:
     """Parses a join request file created with `format_request_file`. Raises `JoinRejected`."""
-    token_line, _, request_line = file.read(2 * MAX_FILE_CHARACTERS).partition("\n")
+    token_line, _, request_line = read_token_file(file).partition("\n")
     try:
         if (token := find_token(token_line)) is not None:
             is_replica = token.details.kind == enrollment_pb2.ENROLLMENT_KIND_REPLICA

@@ -13,14 +13,16 @@ import click
 from google.protobuf.message import DecodeError
 
 from souverix.agent.v1 import join_pb2
+from souverix.inputs.secrets import decode_token
+from souverix.inputs.text import InputError
 from souverix.join.errors import JoinRejected
 from souverix.settings.addresses import parse_host
 from souverix.settings.options import combined, option
 from souverix.typed_values import ID_PATTERN
 from souverix.v1 import enrollment_pb2
 
-#: Maximum number of characters read from a token file. A token for 16 replicas with long host names has 12,000.
-MAX_FILE_CHARACTERS = 16 * 1024
+#: Maximum number of bytes read from a token or join request file. A token for 16 replicas can have 12,000.
+MAX_FILE_BYTES = 32 * 1024
 
 _TOKEN = re.compile(rf"({ID_PATTERN}\.{ID_PATTERN}\.[0-9a-f]{{64}})\.([A-Za-z0-9_-]+)")
 
@@ -40,7 +42,7 @@ token_options = combined(
         "--token-file FILE",
         "Read the token from FILE, or - for standard input. A TOKEN on the command line is visible "
         "to other local users.",
-        type=click.File(errors="replace"),
+        type=click.File("rb"),
     ),
 )
 
@@ -93,11 +95,19 @@ def find_token(text: str) -> Token | None:
     return token
 
 
-def read_token_options(text: str, file: IO[str] | None) -> Token:
+def read_token_file(file: IO[bytes]) -> str:
+    """Returns the text of a token or join request file. Raises `JoinRejected`."""
+    try:
+        return decode_token(file.read(MAX_FILE_BYTES))
+    except InputError as error:
+        raise JoinRejected(f"{getattr(file, 'name', 'standard input')}: {error}") from error
+
+
+def read_token_options(text: str, file: IO[bytes] | None) -> Token:
     """Reads the token passed through `token_options`. Raises `JoinRejected`, `click.UsageError`."""
     if bool(text) == (file is not None):
         raise click.UsageError("specify exactly one of TOKEN and --token-file")
-    token = find_token(file.read(MAX_FILE_CHARACTERS) if file is not None else text)
+    token = find_token(read_token_file(file) if file is not None else text)
     if token is None:
         raise JoinRejected(
             "invalid token: expected DOMAIN.ID.SECRET.DETAILS, as printed by `souverixctl create "

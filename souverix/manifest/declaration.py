@@ -1,13 +1,13 @@
 """The release manifest schema, and the rules for merging release templates with policy templates."""
 
 import re
-import tomllib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import Annotated, Any
 
 from souverix.formatting import quote_truncated
+from souverix.inputs.toml import parse_toml
 from souverix.settings.applications import Environment
 from souverix.settings.config_files import FILES_KEY, MANIFEST_FILE, MAX_FILES, Command
 from souverix.settings.declaration import Rule, from_table, max_entries
@@ -69,8 +69,8 @@ class Manifest:
 def parse_manifest(text: str) -> Manifest:
     """Parses a TOML manifest. Raises ValueError."""
     try:
-        return from_table(Manifest, tomllib.loads(text))
-    except (ValueError, RecursionError) as error:
+        return from_table(Manifest, parse_toml(text.encode()))
+    except ValueError as error:
         raise ValueError(f"{MANIFEST_FILE}: {error}") from error
 
 

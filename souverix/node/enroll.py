@@ -7,8 +7,10 @@ from typing import Any
 
 import click
 
+from souverix.inputs.secrets import decode_token
+from souverix.inputs.text import InputError
 from souverix.join.listener import PinnedRoots
-from souverix.join.token import MAX_FILE_CHARACTERS, find_token
+from souverix.join.token import MAX_FILE_BYTES, find_token
 from souverix.node.errors import SettingsInvalid, StateUnavailable
 from souverix.node.link.addresses import AddressBook
 from souverix.node.link.joining import enroll_into_directory, load_pinned_roots, recover_in_directory
@@ -263,11 +265,11 @@ def _read_token(text: str | None, file: Path | None) -> tuple[str, PinnedRoots]:
         raise SettingsInvalid("specify exactly one of --token-file and --token")
     try:
         if text is None and str(file) == "-":
-            text = sys.stdin.readline(MAX_FILE_CHARACTERS)
+            text = decode_token(sys.stdin.buffer.readline(MAX_FILE_BYTES))
         elif text is None:
-            with open(str(file), encoding="ascii") as stream:
-                text = stream.read(MAX_FILE_CHARACTERS)
-    except (OSError, UnicodeDecodeError) as error:
+            with open(str(file), "rb") as stream:
+                text = decode_token(stream.read(MAX_FILE_BYTES))
+    except (OSError, InputError) as error:
         raise SettingsInvalid(f"cannot read {file}: {error}") from error
     if full_token := find_token(text):
         return full_token.secret, PinnedRoots.from_token(full_token)

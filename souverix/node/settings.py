@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any
 
+from souverix.inputs.toml import read_toml
 from souverix.node.errors import SettingsInvalid
 from souverix.node.updates.declaration import (
     ApplicationSettings,
@@ -23,7 +24,6 @@ from souverix.payloads.link_limits import LinkLimits
 from souverix.settings.addresses import Address, find_port_conflicts, is_loopback, parse_host
 from souverix.settings.applications import DEFAULT_COMPONENT
 from souverix.settings.declaration import Rule, above_zero, from_table, max_entries
-from souverix.settings.toml_file import read_toml
 from souverix.telemetry.settings import TelemetrySettings
 from souverix.trust.files import TrustFiles
 from souverix.typed_values import ID

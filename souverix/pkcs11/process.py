@@ -17,6 +17,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from souverix.inputs.secrets import read_password
+from souverix.inputs.text import InputError
 from souverix.pkcs11.uri import KeyUri
 from souverix.tasks import is_on_event_loop
 from souverix.trust.errors import KeyUnavailable
@@ -30,8 +32,6 @@ THREAD_WAIT_S = 5.0
 #: How long a key's failure is cached before retrying, because each retry starts a process.
 FAILURE_CACHE_S = 2.0
 
-#: Maximum PIN length.
-MAX_PIN_BYTES = 1024
 
 _WORKER = (sys.executable, "-P", "-m", "souverix.pkcs11.worker")
 
@@ -168,16 +168,18 @@ def _read_pin(uri: KeyUri, ask_pin: AskPin | None) -> tuple[str, int]:
     if uri.pin_file:
         try:
             with Path(uri.pin_file).open("rb") as file:
-                file_stat, pin = os.fstat(file.fileno()), file.readline(MAX_PIN_BYTES).rstrip(b"\r\n")
+                file_stat, pin = os.fstat(file.fileno()), read_password(file)
         except OSError as error:
             raise KeyUnavailable(f"failed to read {uri.pin_file}: {error.strerror}") from None
+        except InputError as error:
+            raise KeyUnavailable(f"{uri.pin_file}: {error}") from None
         if file_stat.st_mode & (stat.S_IROTH | stat.S_IWOTH):
             raise KeyUnavailable(f"PIN file {uri.pin_file} is accessible to all users; run chmod o= on it")
         mtime_ns = file_stat.st_mtime_ns
     elif ask_pin is not None:
-        pin, mtime_ns = ask_pin(f"PIN for {uri.name}"), 0
+        pin, mtime_ns = ask_pin(f"PIN for {uri.name}").decode(errors="replace"), 0
     else:
         raise KeyUnavailable("cannot prompt for the PIN; add pin-source to the URI")
     if not pin:
         raise KeyUnavailable("the PIN is empty")
-    return pin.decode(errors="replace"), mtime_ns
+    return pin, mtime_ns

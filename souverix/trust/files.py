@@ -10,11 +10,13 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cached_property
+from io import BytesIO
 from pathlib import Path
 
 from cryptography import x509
 
 from souverix.files import probe_write, write_durably
+from souverix.inputs.secrets import read_passphrase
 from souverix.trust.anchors import build_anchor, get_ca_refs
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.ca import IssuingCa
@@ -247,7 +249,7 @@ class ReloadedCa:
         if self._ca is None or file_version != self._file_version:
             passphrase = None
             if self._passphrase_file is not None:
-                passphrase = read_bounded(self._passphrase_file, MAX_KEY_BYTES).split(b"\n")[0]
+                passphrase = read_passphrase(BytesIO(read_bounded(self._passphrase_file, MAX_KEY_BYTES)))
             self._ca = read_ca(self.directory, passphrase, at, self._read_key)
             self._file_version = file_version
         return self._ca

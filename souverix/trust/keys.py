@@ -4,6 +4,7 @@ ECDSA P-256 is used for TLS and CAs, Ed25519 for signing events and files, and X
 not use Ed25519 because gRPC handshakes fail with Ed25519 leaf certificates.
 """
 
+import contextlib
 import hashlib
 
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -19,6 +20,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
+from souverix.inputs.secrets import iter_passphrase_forms
+from souverix.inputs.text import InputError, decode_text
 from souverix.trust.errors import KeyUnreadable
 
 #: Maximum size of a PEM private key. An encrypted P-256 or Ed25519 key is about 350 bytes.
@@ -132,13 +135,29 @@ def is_encrypted(pem: bytes) -> bool:
     return b"ENCRYPTED PRIVATE KEY" in pem[:MAX_KEY_BYTES]
 
 
+def match_passphrase(pem: bytes, passphrase: bytes) -> bytes:
+    """Returns the form of a passphrase that decrypts a key (see `iter_passphrase_forms`), or else `passphrase`.
+
+    Raises `KeyUnreadable` if no form matches and the passphrase is not UTF-8, which is then the likely cause.
+    """
+    for form in iter_passphrase_forms(passphrase):
+        with contextlib.suppress(ValueError, TypeError, UnsupportedAlgorithm):
+            serialization.load_pem_private_key(pem, password=form)
+            return form
+    try:
+        decode_text(passphrase)
+    except InputError as error:
+        raise KeyUnreadable(f"the passphrase does not open the key, and is {error.cause}") from error
+    return passphrase
+
+
 def _load_private_key(pem: bytes, passphrase: bytes | None) -> object:
     if len(pem) > MAX_KEY_BYTES:
         raise KeyUnreadable(f"the key is too large ({len(pem)} bytes, limit {MAX_KEY_BYTES})")
     if pem.startswith(b"pkcs11:"):
         raise KeyUnreadable("a PKCS#11 URI is not supported for this key; it must be in a file")
     try:
-        return serialization.load_pem_private_key(pem, password=passphrase)
+        return serialization.load_pem_private_key(pem, password=passphrase and match_passphrase(pem, passphrase))
     except TypeError as error:
         problem = "encrypted, but no" if passphrase is None else "not encrypted, but a"
         raise KeyUnreadable(f"the key is {problem} passphrase was given") from error

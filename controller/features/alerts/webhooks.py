@@ -36,6 +36,7 @@ from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.sync.backoff import Backoff
 from souverix.dial.proxies import httpx_options
+from souverix.inputs.text import InputError, decode_text
 from souverix.internal.v1 import receivers_pb2
 
 _log = logging.getLogger(__name__)
@@ -71,8 +72,12 @@ def read_secrets(path: Path) -> list[bytes]:
         OSError: If the file cannot be read.
         ValueError: If the file is empty or a secret is invalid.
     """
+    try:
+        text = decode_text(path.read_bytes())
+    except InputError as error:
+        raise ValueError(f"{path}: {error}") from error
     secrets = []
-    for line in path.read_text("utf-8").split():
+    for line in text.split():
         try:
             secret = base64.b64decode(line.removeprefix(_SECRET_PREFIX), validate=True)
         except binascii.Error as error:

@@ -17,6 +17,7 @@ from controller.features.replicas.log_migration import MOVED_SUFFIX, move_log
 from controller.readmodel.store.connections import StoreInUse
 from souverix.dial.proxies import join_host_port
 from souverix.files import sync_directory, write_durably
+from souverix.inputs.text import decode_text
 from souverix.settings.addresses import parse_host
 from souverix.settings.commands import StrictCommand
 
@@ -61,7 +62,7 @@ def move_log_command(path: Path, member_port: int | None, etcd_binary: str | Non
         config = load_config(path)
         changes = _member_settings(config, member_port) if member_port else {}
         # Prepare the new configuration first, so that this step cannot fail after the log has moved.
-        text = with_settings(path.read_text(), {"log": changes}) if changes else ""
+        text = with_settings(decode_text(path.read_bytes()), {"log": changes}) if changes else ""
         binary = etcd_binary or config.log.etcd_binary
         log = dataclasses.replace(config.log, etcd_binary=binary, **changes)  # type: ignore[arg-type]
         data_dir = config.controller.data_dir

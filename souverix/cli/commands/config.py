@@ -20,6 +20,7 @@ from souverix.client.contexts import ContextsFile, get_active_context_name
 from souverix.client.errors import BadInput
 from souverix.client.pin_files import find_context_pins
 from souverix.files import write_durably
+from souverix.inputs.text import decode_text
 from souverix.settings.options import option
 from souverix.v1 import access_pb2, controller_pb2, domain_pb2
 
@@ -273,7 +274,7 @@ def delete_context(session: Session, name: str) -> None:
 def _edit_contexts_file(file: ContextsFile) -> Iterator[Any]:
     """Yields the contexts file as an editable TOML document, then saves it, preserving comments. Raises `OSError`."""
     path = file.path.resolve()
-    document = tomlkit.parse(path.read_text("utf-8") if path.exists() else "")
+    document = tomlkit.parse(decode_text(path.read_bytes()) if path.exists() else "")
     is_private = not path.exists() or not path.stat().st_mode & stat.S_IROTH
     yield document
     path.parent.mkdir(parents=True, exist_ok=True)

@@ -15,11 +15,12 @@ from souverix.cli.commands.federation.domains import DOMAINS
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.commands.fleet.policies import POLICIES
 from souverix.cli.commands.fleet.relationships import RELATIONSHIPS
+from souverix.cli.commands.resource_files import find_resource_files
 from souverix.cli.commands.supply.artifacts import ARTIFACTS
 from souverix.cli.commands.supply.artifacts import POLICIES as SUPPLY_POLICIES
 from souverix.cli.commands.trust.access import BINDINGS
 from souverix.cli.commands.trust.attestation import POLICIES as ATTESTATION_POLICIES
-from souverix.cli.documents import BadField, Location, parse_into, prefix_errors, read_documents
+from souverix.cli.documents import STDIN, BadField, Location, iter_documents, parse_into, prefix_errors, read_text
 from souverix.cli.resources import COMPUTED_FIELD, Resource
 from souverix.client.errors import BadInput, ClientError
 from souverix.manual_changes import OWNER_LABEL
@@ -42,9 +43,6 @@ SINGLETON_KINDS = (SUPPLY_POLICIES, ATTESTATION_POLICIES)
 
 #: The kinds whose document is the whole spec, so that removing a field from the file removes it from the fleet.
 POLICY_KINDS = (POLICIES, *SINGLETON_KINDS)
-
-#: Only files with these extensions are read from a directory.
-FILE_SUFFIXES = (".yaml", ".yml", ".json")
 
 
 @dataclass(frozen=True)
@@ -77,14 +75,15 @@ class Declaration:
         return updated_resource
 
 
-def read_declarations(paths: Sequence[Path]) -> tuple[str, list[Declaration]]:
+def read_declarations(paths: Sequence[Path], *, prune: bool = False) -> tuple[str, list[Declaration]]:
     """Reads the resource files at or under `paths` as one set. Raises BadInput or FilesUnusable.
 
-    Returns the declared owner (empty if there is none) and the resources in creation order.
+    Returns the declared owner (empty if there is none) and the resources in creation order. With `prune`, a
+    blank file and a missing Git submodule are errors, because their resources would be deleted.
     """
     owners: dict[str, Location] = {}
     declarations: dict[str, Declaration] = {}
-    for location, document in _read_resource_documents(paths):
+    for location, document in _read_resource_documents(paths, prune=prune):
         with prefix_errors(location):
             if set(document) == {"owner"}:
                 owners[_parse_owner(document["owner"])] = location
@@ -107,23 +106,31 @@ def read_declarations(paths: Sequence[Path]) -> tuple[str, list[Declaration]]:
     return next(iter(owners), ""), _sort_by_dependency(declarations)
 
 
-def _read_resource_documents(paths: Sequence[Path]) -> Iterator[tuple[Location, dict[str, Any]]]:
+def _read_resource_documents(paths: Sequence[Path], *, prune: bool) -> Iterator[tuple[Location, dict[str, Any]]]:
     """Yields each document with its location. A file that is under several of the paths is read once."""
-    read_files: set[Path] = set()
+    has_documents: dict[Path, bool] = {}
     for path in paths:
-        files = {file.resolve(): file for file in find_resource_files(path)}
+        files = {file.resolve(): file for file in find_resource_files(path, require_submodules=prune)}
         for real_path, file in files.items():
-            if real_path not in read_files:
-                for located_document in read_documents(str(file), reject_plaintext_secret):
-                    read_files.add(real_path)
-                    yield located_document
+            if real_path not in has_documents:
+                name, text = read_text(str(file))
+                documents = list(iter_documents(name, text, reject_plaintext_secret))
+                # A generator that fails leaves a blank file, whereas a user comments resources out.
+                if prune and not documents and "#" not in text:
+                    raise BadInput(
+                        f"{name} contains no resources, so --prune would delete those that it had",
+                        "restore the file; if it is meant to be empty, delete it or add a comment to it",
+                    )
+                has_documents[real_path] = bool(documents)
+                yield from documents
         # An empty path, such as a submodule that was not checked out, would make --prune delete its resources.
-        if read_files.isdisjoint(files):
+        if not any(has_documents[real_path] for real_path in files):
             raise _build_no_resources_error(path)
 
 
 def _build_no_resources_error(path: Path) -> BadInput:
-    return BadInput(f"{path} contains no resources", "generate resource files with `souverixctl export DIR`")
+    name = "standard input" if str(path) == STDIN else path
+    return BadInput(f"{name} contains no resources", "generate resource files with `souverixctl export DIR`")
 
 
 def serialize_resource(kind: Resource, resource: Any) -> tuple[Path, dict[str, Any]]:
@@ -168,23 +175,6 @@ def _declarable_fields(kind: Resource) -> Sequence[str]:
     part of a node's name.
     """
     return ("domain", *kind.writable) if kind is NODES else kind.writable
-
-
-def find_resource_files(path: Path) -> Iterator[Path]:
-    """Yields the resource files at or under `path` in a stable order, skipping hidden paths such as .github.
-
-    Raises `BadInput` if the path does not exist.
-    """
-    if not path.exists():
-        raise BadInput(
-            f"{path} does not exist", "check the path, or generate resource files with `souverixctl export DIR`"
-        )
-    if path.is_file():
-        yield path
-    for file in sorted(path.rglob("*")):
-        is_hidden = any(part.startswith(".") for part in file.relative_to(path).parts)
-        if file.suffix in FILE_SUFFIXES and not is_hidden:
-            yield file
 
 
 def reject_plaintext_secret(text: str, field_path: tuple[str, ...]) -> str:

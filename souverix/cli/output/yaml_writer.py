@@ -10,7 +10,7 @@ from typing import Any
 
 import yaml
 
-from souverix.cli.output.yaml_dialect import Dumper
+from souverix.inputs.yaml_dialect import Dumper
 
 #: PyYAML folds a value at the first space beyond this column.
 _WIDTH = 80

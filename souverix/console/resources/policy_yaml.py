@@ -8,7 +8,6 @@ import difflib
 import operator
 import re
 from collections.abc import Sequence
-from contextlib import suppress
 from itertools import islice, takewhile
 from typing import Any, NamedTuple
 
@@ -19,16 +18,18 @@ from souverix.cli.commands.fleet.policies import POLICIES
 from souverix.cli.documents import Location, encrypt_mapping
 from souverix.cli.field_errors import field_errors
 from souverix.cli.options import parse_resource_ids
-from souverix.cli.output.json_yaml import read_documents_text, write_yaml
-from souverix.cli.output.yaml_dialect import Loader
+from souverix.cli.output.json_yaml import write_yaml
 from souverix.client import BadInput
+from souverix.inputs.text import InputError
+from souverix.inputs.yaml_dialect import compose_yaml, parse_yaml
 from souverix.three_way_merge import Document
 from souverix.v1.policy_pb2 import Policy
 
 #: Maximum size of the text. It is four times that of a stored policy, to allow for indentation and comments.
 MAX_TEXT_BYTES = 256 * 1024
 
-#: Limits for a document with its aliases expanded. The characters are those of all values and their paths.
+#: Limits for the index of lines, which covers the document with its aliases expanded. The characters are those of
+#: all values and their paths.
 MAX_VALUES = 50_000
 MAX_CHARACTERS = 4_000_000
 
@@ -102,16 +103,17 @@ class PolicySource:
         self._lines: dict[str, int] = {}
         self._value_count = self._character_count = 0
         try:
-            with suppress(yaml.MarkedYAMLError):  # `_parse` reports it, unless the text is JSON.
-                for root in yaml.compose_all(text, Loader):
-                    self._index(root, "", root.start_mark.line + 1)
+            for root in compose_yaml(text):
+                self._index(root, "", root.start_mark.line + 1)
             self.policy = self._parse(text)
             #: The policy as `export` would write it.
             self.document = export_policy(self.policy)
         except InvalidDocument:
             raise
+        except InputError as error:
+            raise InvalidDocument(Problem(error.line, error.cause)) from error
         except BadInput as error:
-            raise InvalidDocument(self._explain(error, text)) from error
+            raise InvalidDocument(self._locate("; ".join(filter(None, (error.message, error.next_step))))) from error
         except Exception as error:
             # PyYAML and protobuf raise many exception types for input such as `!!bool maybe`. None of them may cost
             # the user their text.
@@ -142,7 +144,7 @@ class PolicySource:
                 self._index(value, f"{path}.{_normalize(key.value)}".removeprefix("."), key_line)
 
     def _parse(self, text: str) -> Policy:
-        documents = [document for document in read_documents_text(text, "the document") if document is not None]
+        documents = [document for document in parse_yaml(text) if document is not None]
         if len(documents) != 1:
             raise InvalidDocument(Problem(0, "the editor accepts exactly one document"))
         document = encrypt_mapping(documents[0], "the document", reject_plaintext_secret)
@@ -155,16 +157,6 @@ class PolicySource:
             raise InvalidDocument(*problems)
         policy: Policy = parse_declaration(document, Location("the document", text, 1)).apply_to(None)
         return policy
-
-    def _explain(self, error: BadInput, text: str) -> Problem:
-        cause = error.__cause__
-        if not (isinstance(cause, yaml.MarkedYAMLError) and cause.problem_mark):
-            return self._locate("; ".join(filter(None, (error.message, error.next_step))))
-        # The scanner notices an unclosed quote or a missing colon only on a later line.
-        is_late = isinstance(cause, yaml.scanner.ScannerError)
-        mark = cause.context_mark if is_late and cause.context_mark else cause.problem_mark
-        line = min(mark.line, text.rstrip().count("\n")) + 1
-        return Problem(line, ", ".join(filter(None, (cause.context, cause.problem))))
 
     def _locate(self, message: str) -> Problem:
         """Assigns a message to the line of the first field path in it."""

@@ -3,6 +3,7 @@
 import pyrage
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
 
+from souverix.inputs.text import InputError, decode_text
 from souverix.trust.errors import KeyUnreadable
 from souverix.trust.keys import EncryptionKey
 
@@ -30,10 +31,12 @@ def format_key_file(key: EncryptionKey) -> bytes:
 
 def read_key(data: bytes) -> EncryptionKey:
     """Parses a file that contains exactly one private key. Raises `KeyUnreadable`."""
-    lines = [line.strip() for line in data.decode(errors="replace").splitlines()]
     try:
+        lines = [line.strip() for line in decode_text(data).splitlines()]
         [identity] = [line for line in lines if line and not line.startswith("#")]
         pyrage.x25519.Identity.from_str(identity)
+    except InputError as error:
+        raise KeyUnreadable(f"failed to read the key file: {error}") from error
     except (ValueError, pyrage.IdentityError) as error:
         raise KeyUnreadable("the file must contain exactly one key that starts with AGE-SECRET-KEY-1") from error
     return EncryptionKey.from_private_bytes(_decode_bech32(identity))

@@ -11,6 +11,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from souverix.diagnosis.findings import CheckOutcome, CheckStep, Finding
 from souverix.diagnosis.service import Service, explain_unbindable, explain_unwritable
+from souverix.inputs.toml import read_toml
 from souverix.node.errors import SettingsInvalid, StateDirUnusable
 from souverix.node.link.certificates import AgentCertificate, load_agent_certificate
 from souverix.node.process import AGENT_KINDS, resolve_node_id
@@ -20,7 +21,6 @@ from souverix.node.storage.statedir import check_owner, open_read_only
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY
 from souverix.node.updates.pin_files import find_unsafe_permissions, pins_file_path
 from souverix.node.updates.records import ComponentRecord, read_record
-from souverix.settings.toml_file import read_toml
 from souverix.telemetry.port import TelemetryUnavailable
 from souverix.telemetry.startup import import_exporters
 from souverix.trust.evidence.pins import read_pins

@@ -24,6 +24,7 @@ PROGRAM_PACKAGES = (
     "diagnosis",
     "dial",
     "formats",
+    "inputs",
     "join",
     "manifest",
     "node",

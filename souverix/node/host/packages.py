@@ -6,13 +6,13 @@ Malformed stanzas are skipped, so that one bad entry never makes the whole list 
 import contextlib
 import re
 import sys
-import tomllib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import rfc8785
 
+from souverix.inputs.toml import read_toml
 from souverix.trust.documents import Json, sha256_digest
 from souverix.v1 import observation_pb2
 
@@ -173,8 +173,8 @@ def find_python_packages(directory: Path) -> Iterator[PythonPackage]:
 
 def interpreter_packages(pins_file: Path, machine: str) -> list[CondaPackage]:
     """Reads the builds for a CPU architecture from a copy of `deploy/debian/interpreter.toml`, if the file exists."""
-    with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
-        for table in tomllib.loads(pins_file.read_text(encoding="utf-8")).values():
+    with contextlib.suppress(ValueError, LookupError, TypeError):
+        for table in read_toml(pins_file).values():
             if table["machine"] == machine:
                 pinned_builds = (spec.split("=") for spec in table["builds"])
                 return sorted(

@@ -1,13 +1,13 @@
 """A script's declaration, `NAME.toml`, and the validation of parameter values against it."""
 
 import re
-import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Annotated, Final
 
 from souverix.formatting import quote_truncated
+from souverix.inputs.toml import parse_toml
 from souverix.scripts import MAX_CHOICES, MAX_PARAMETERS, MAX_TIMEOUT_S, MAX_VALUE_BYTES, PARAMETER_NAME
 from souverix.settings.declaration import COERCE_TO_STRING, Rule, above_zero, from_table, max_entries
 
@@ -15,7 +15,11 @@ MAX_DECLARATION_BYTES: Final = 8 * 1024
 """Size limit for a declaration file. The node reports all of its declarations."""
 
 _Description = Annotated[
-    str, Rule("one line of 1 to 256 characters", lambda text: 0 < len(text) <= 256 and text.isprintable())
+    str,
+    Rule(
+        "one line of 1 to 256 characters, without control or invisible characters or special spaces",
+        lambda text: 0 < len(text) <= 256 and text.isprintable(),
+    ),
 ]
 
 _ParameterName = Annotated[
@@ -96,11 +100,7 @@ def parse_declaration(content: bytes) -> Declaration:
     """Parses the content of a declaration file. Raises ValueError."""
     if len(content) > MAX_DECLARATION_BYTES:
         raise ValueError(f"the file is larger than {MAX_DECLARATION_BYTES} bytes")
-    try:
-        table = tomllib.loads(content.decode())
-    except (ValueError, RecursionError) as error:
-        raise ValueError(f"the file is not valid TOML: {error}") from error
-    declaration = from_table(Declaration, table)
+    declaration = from_table(Declaration, parse_toml(content))
     for name, parameter in declaration.parameters.items():
         if bool(parameter.choices) != (parameter.type is ParameterType.CHOICE):
             raise ValueError(f'parameters.{name} must set both type = "choice" and choices, or neither')

@@ -9,13 +9,13 @@ import sys
 from functools import partial
 from pathlib import Path
 
+from souverix.inputs.toml import read_toml
 from souverix.node.errors import CommandRejected
 from souverix.node.scripts.protocol import Operation, Reply, Request
 from souverix.node.scripts.sources import ScriptSources
 from souverix.node.scripts.supervisor import answer, supervise
 from souverix.node.storage.tmpfs import resolve_tmpfs_root
 from souverix.node.updates.declaration import get_service_directory, read_service_settings
-from souverix.settings.toml_file import read_toml
 
 #: What the agent's unit can write in addition to its state directory (deploy/systemd/souverix-node.service).
 _SANDBOX_DIRECTORIES = ("/dev", "/etc/souverix/tls", "/proc", "/run", "/sys")

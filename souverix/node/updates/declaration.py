@@ -6,11 +6,11 @@ from itertools import islice
 from pathlib import Path
 from typing import Annotated
 
+from souverix.inputs.toml import read_toml
 from souverix.settings.applications import MAX_APPLICATIONS, UPDATERS, Environment
 from souverix.settings.config_files import MAX_FILES, Command
 from souverix.settings.declaration import Rule, above_zero, from_table, max_entries, one_of
 from souverix.settings.directories import overlaps
-from souverix.settings.toml_file import read_toml
 
 #: The directory of the built-in updaters.
 BUILTIN_UPDATERS_DIR = Path(__file__).resolve().parent.parent / "updaters"
@@ -160,8 +160,8 @@ class UpdaterServiceSettings:
 
 def read_service_settings(settings_file: Path) -> UpdaterServiceSettings:
     """Reads the updater service's settings from the agent's configuration file. Raises ValueError."""
-    table = read_toml(settings_file)
     try:
+        table = read_toml(settings_file)
         return from_table(
             UpdaterServiceSettings,
             {setting.name: table[setting.name] for setting in fields(UpdaterServiceSettings) if setting.name in table},

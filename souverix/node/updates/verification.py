@@ -24,6 +24,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from souverix.files import write_durably
+from souverix.inputs.text import decode_text
 from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.updates.pin_files import (
     OFFERED_FILE,
@@ -329,7 +330,7 @@ class ReleaseGate:
         ledger = self._ledger.finalize()
         request = VerifierRequest(
             component=self._component,
-            pins=file.read_text("utf-8"),
+            pins=decode_text(file.read_bytes()),
             accepted=accepted_rotations,
             offered=self._read_offered_rotations(),
             target=target and replace(target, config="", persistent=None),

@@ -1,16 +1,16 @@
 """Parses untrusted JSON with strict limits.
 
-Size, nesting depth and value count are checked before decoding, so a small document cannot exhaust the stack or memory.
+Size, nesting depth and value count are checked before parsing, so a small document cannot exhaust the stack or memory.
 Documents that parsers could interpret differently are rejected (RFC 8259 sections 4 and 8): those with duplicate keys,
 non-finite numbers or invalid Unicode.
 """
 
-import codecs
 import json
 import re
 from typing import Any, Final, NoReturn
 
 from souverix.formatting import quote_truncated
+from souverix.inputs.text import InputError, decode_text
 
 #: An operating system's SBOM is seven levels deep, and a provenance statement slightly deeper.
 MAX_DEPTH: Final = 32
@@ -37,12 +37,13 @@ def read_json(data: bytes, *, max_bytes: int, max_values: int) -> Any:
     """Parses a document. Raises `BadDocument` if it exceeds a limit or is not strict JSON."""
     if len(data) > max_bytes:
         raise BadDocument("DOCUMENT_TOO_LARGE", f"the document is too large ({len(data)} bytes, limit {max_bytes})")
-    # Ignore the byte order mark that some Windows editors add (RFC 8259 section 8.1).
-    data = data.removeprefix(codecs.BOM_UTF8)
-    _check_format(data)
+    try:
+        text = decode_text(data)
+    except InputError as error:
+        raise BadDocument("DOCUMENT_NO_UNICODE", f"the document is {error.cause}") from error
+    _check_format(text)
     _check_limits(data, max_values)
     try:
-        text = data.decode("utf-8")
         document = json.loads(
             text,
             object_pairs_hook=_build_unique_object,
@@ -65,14 +66,12 @@ def read_json(data: bytes, *, max_bytes: int, max_values: int) -> Any:
     return document
 
 
-def _check_format(data: bytes) -> None:
-    """Detects UTF-16, empty and XML input, to report a more helpful error."""
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        raise BadDocument("DOCUMENT_NO_UNICODE", "the document is encoded as UTF-16; convert it to UTF-8")
-    leading_bytes = data[:MAX_LEADING].lstrip()
-    if not leading_bytes:
+def _check_format(text: str) -> None:
+    """Detects empty and XML input, to report a more helpful error."""
+    leading_text = text[:MAX_LEADING].lstrip()
+    if not leading_text:
         raise BadDocument("DOCUMENT_NO_JSON", "the document is empty")
-    if leading_bytes.startswith(b"<"):
+    if leading_text.startswith("<"):
         raise BadDocument("DOCUMENT_NO_JSON", "the document is XML; only JSON is supported")
 
 

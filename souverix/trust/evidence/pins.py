@@ -6,7 +6,6 @@ must be signed by a threshold of the previous generation's signers. Verification
 
 import contextlib
 import re
-import tomllib
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Annotated, Final
@@ -14,6 +13,7 @@ from typing import Annotated, Final
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
+from souverix.inputs.toml import parse_toml
 from souverix.settings.declaration import Rule, at_least, from_table, max_entries
 from souverix.trust.evidence.envelopes import MAX_SIGNATURES, Envelope, is_envelope_signed_by, read_envelope
 from souverix.trust.evidence.keys import SUPPORTED_KEYS, PublicKey, is_supported
@@ -101,11 +101,7 @@ def read_pins(text: bytes) -> Pins:
     """Parses a TOML file of pinned release signers and validates their keys. Raises `ValueError`."""
     if len(text) > MAX_PINS_BYTES:
         raise ValueError(f"the list of pinned signers exceeds the size limit of {MAX_PINS_BYTES} bytes")
-    try:
-        table = tomllib.loads(text.decode())
-    except (ValueError, RecursionError) as error:
-        raise ValueError(f"invalid TOML: {error}") from error
-    pins = from_table(Pins, table)
+    pins = from_table(Pins, parse_toml(text))
     if not pins.signers:
         raise ValueError("at least one signer is required")
     keys: list[PublicKey] = []

@@ -12,4 +12,4 @@ async def test_a_child_process_ignores_a_module_in_the_working_directory(
 ) -> None:
     (tmp_path / "souverix.py").write_text("print('planted')")
     monkeypatch.chdir(tmp_path)
-    assert await run_module("souverix.settings.toml_file") == b""
+    assert await run_module("souverix.inputs.toml") == b""

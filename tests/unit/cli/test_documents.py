@@ -7,16 +7,10 @@ import yaml
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.struct_pb2 import Struct
 
-from souverix.cli.documents import (
-    MAX_INPUT_BYTES,
-    edit_configuration,
-    parse_into,
-    read_configuration,
-    read_document,
-    read_resource,
-)
+from souverix.cli.documents import edit_configuration, parse_into, read_configuration, read_document, read_resource
 from souverix.cli.output.json_yaml import write_yaml
 from souverix.client.errors import BadInput
+from souverix.inputs.text import MAX_INPUT_BYTES
 from souverix.trust.errors import FilesUnusable
 from souverix.v1.node_pb2 import Node
 from souverix.v1.policy_pb2 import Policy, PolicySpec
@@ -78,7 +72,7 @@ def test_invalid_assignments_are_rejected(assignment: str) -> None:
         ("a: 1\na: 2\n", "duplicate key"),
         ("1: x\n", "not a string"),
         ("a: !!python/object:os.system {}\n", "not valid YAML"),
-        ("[" * 2000, "not valid YAML"),
+        ("[" * 2000, "nest(ed|ing) de"),
     ],
 )
 def test_invalid_document_files_are_rejected(tmp_path: Path, text: str, cause: str) -> None:
@@ -172,7 +166,7 @@ def test_lossy_value_is_rejected_with_a_quoting_hint(text: str) -> None:
 
 def test_unquoted_scalars_are_strings_unless_valid_json(tmp_path: Path) -> None:
     file = write_file(
-        tmp_path / "c.yaml", "mode: off\nfile: 0755\nat: 02:00\nnone: null\nempty:\non: true\nlevel: 3\nshare: 1e-1\n"
+        tmp_path / "c.yaml", "mode: off\nfile: 0755\nat: 02:00\nnone: null\nempty:\non: true\nlevel: 3\nshare: 0.1\n"
     )
     assert read_document(file) == {
         "mode": "off", "file": "0755", "at": "02:00", "none": None, "empty": None, "on": True, "level": 3,

@@ -21,7 +21,9 @@ BOMB = ", ".join(f"&a{level + 1} [*a{level}, *a{level}]" for level in range(40))
         ("{}\nbinding: {}", 5, "top-level key"),
         ("{}\n---\nbinding: {}", 0, "one document"),
         ("enforced: !!bool maybe", 0, "cannot read"),
-        pytest.param(f"tags: [&a0 x, {BOMB}]", 4, "too many values", id="aliases"),
+        pytest.param(f"tags: [&a0 x, {BOMB}]", 4, "beyond the size limit", id="aliases"),
+        pytest.param(f"tags: [&a [{'x, ' * 999}], {'*a, ' * 60}]", 4, "too many values", id="values"),
+        ("priority: 1.0", 4, "would be stored as the number 1; quote it"),
     ],
 )
 def test_an_error_is_reported_at_its_line(spec: str, line: int, message: str) -> None:

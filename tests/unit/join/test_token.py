@@ -29,7 +29,7 @@ TOKEN = Token(
 
 
 def test_token_is_read_from_its_file_and_not_printed_accidentally() -> None:
-    assert read_token_options("", io.StringIO(f"{TOKEN.secret}\n{'ab' * 32}\n{TOKEN.text}\r\n")) == TOKEN
+    assert read_token_options("", io.BytesIO(f"{TOKEN.secret}\n{'ab' * 32}\n{TOKEN.text}\r\n".encode())) == TOKEN
     assert "5a5a" not in repr(TOKEN)
 
 
@@ -54,9 +54,9 @@ def test_wrong_token_type_suggests_the_correct_command() -> None:
 
 def test_request_round_trips_and_a_bare_token_is_rejected() -> None:
     request = join_pb2.JoinControllerRequest(token=TOKEN.secret, signing_key=bytes(32))
-    assert read_request(io.StringIO(format_request_file(TOKEN, request))) == (TOKEN, request)
+    assert read_request(io.BytesIO(format_request_file(TOKEN, request).encode())) == (TOKEN, request)
     with pytest.raises(JoinRejected, match="invalid join request file"):
-        read_request(io.StringIO(TOKEN.text))
+        read_request(io.BytesIO(TOKEN.text.encode()))
 
 
 def test_tampered_response_is_rejected() -> None:

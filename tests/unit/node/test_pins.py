@@ -31,7 +31,7 @@ def test_invalid_pins_and_components_without_a_signer_are_reported(tmp_path: Pat
 
     assert warnings() == ""
     file.write_text("name =")
-    assert "so all releases will be rejected: invalid TOML" in warnings()
+    assert "so all releases will be rejected: line 1: not valid TOML" in warnings()
     file.write_text(pins_text(Signer("build").pinned("app")))
     assert warnings() == (
         f"{file} has no signer for component modem, so its releases are installed without signature verification"

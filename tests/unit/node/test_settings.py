@@ -67,7 +67,7 @@ def test_command_line_overrides_the_file(tmp_path: Path) -> None:
         ("logs = 1", "logs is 1, but must be a list"),
         ("heartbeat_s = true", "heartbeat_s is True"),
         ("telemetry = 1", "telemetry is 1"),
-        ("= 1", "is not valid TOML"),
+        ("= 1", "not valid TOML"),
     ],
 )
 def test_invalid_file_is_reported_with_the_offending_setting(tmp_path: Path, text: str, cause: str) -> None:

@@ -11,6 +11,8 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 
 from souverix.cli.exit_codes import ExitCode
 from souverix.client.errors import ClientError
+from souverix.inputs.secrets import read_passphrase, read_password
+from souverix.inputs.text import InputError
 from souverix.pkcs11.keys import read_ca_key
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.ca import MAX_REQUEST_BYTES, IssuingCa, verify_csr
@@ -28,9 +30,6 @@ from souverix.trust.files import (
 
 #: The certificate chain file, written instead of identity.pem when the private key is on another machine.
 CHAIN_FILE = "chain.pem"
-
-#: The maximum number of bytes read from a passphrase file.
-MAX_PASSPHRASE_BYTES = 1024
 
 #: The maximum number of certificates read from one file: a full chain followed by all trusted roots.
 MAX_CERTIFICATES_PER_FILE = MAX_ROOTS + 12
@@ -85,7 +84,16 @@ def ask_passphrase(prompt: str, *, twice: bool = False) -> bytes:
 def read_passphrase_file(path: str) -> bytes:
     """Returns the passphrase on the first line of a file."""
     with open(path, "rb") as file:
-        return file.readline(MAX_PASSPHRASE_BYTES).rstrip(b"\r\n")
+        return read_passphrase(file)
+
+
+def read_new_passphrase_file(path: str) -> bytes:
+    """Returns the passphrase for a new key. Raises `FilesUnusable` unless it is text that a user could also type."""
+    try:
+        with open(path, "rb") as file:
+            return read_password(file).encode()
+    except InputError as error:
+        raise FilesUnusable(f"{path}: {error}") from error
 
 
 def read_csr_public_key(path: str) -> EllipticCurvePublicKey:
@@ -106,5 +114,4 @@ def load_certificates(path: str) -> tuple[x509.Certificate, ...]:
         if file.is_dir():
             raise FilesUnusable(f"{path} contains no {', '.join(names[:-1])} or {names[-1]}")
     data = read_bounded(file, MAX_PEM_BYTES)
-    is_der = data.startswith(b"\x30")
-    return (parse_der(data),) if is_der else parse_pem(data, MAX_CERTIFICATES_PER_FILE)
+    return parse_pem(data, MAX_CERTIFICATES_PER_FILE) if b"-----BEGIN" in data else (parse_der(data),)

@@ -9,6 +9,7 @@ import click
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands.trust.endorsement_csv import EndorsementKeyFile, EndorsementKeyRow
+from souverix.cli.documents import prefix_errors
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.requests import send
 from souverix.cli.resources import Resource
@@ -80,7 +81,8 @@ def import_keys(
     souverixctl create endorsement-keys edge-zone-a1 -f delivery.csv --dry-run
     souverixctl create endorsement-keys edge-zone-a1 -f delivery.csv --node-column serial --key-column ek
     """
-    key_list = EndorsementKeyFile(read_bounded(file, MAX_FILE_BYTES), domain, node_column, key_column)
+    with prefix_errors(str(file)):
+        key_list = EndorsementKeyFile(read_bounded(file, MAX_FILE_BYTES), domain, node_column, key_column)
     if not key_list.lines and not key_list.problems:
         raise BadInput(f"{file} contains no keys", "add at least one row after the header")
     if key_list.ignored and session.output.is_table:

@@ -1,7 +1,6 @@
 """Reads a manufacturer's list of endorsement keys from CSV."""
 
 import base64
-import codecs
 import contextlib
 import csv
 import io
@@ -13,6 +12,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_der_public_key
 
 from souverix.client.errors import BadInput
+from souverix.inputs.text import decode_text
 from souverix.pkix.certificates import CertificateError
 from souverix.tpm.certificates import parse_certificate
 from souverix.tpm.endorsement import fingerprint
@@ -22,6 +22,8 @@ from souverix.v1.endorsement_pb2 import EndorsementKeySpec
 KEY_COLUMNS = ("fingerprint", "public_key", "certificate")
 
 _LABEL_PREFIX = "label."
+
+_MAX_SNIFFED_CHARACTERS = 1024
 
 
 class EndorsementKeyRow(NamedTuple):
@@ -37,7 +39,10 @@ class EndorsementKeyFile:
     """A parsed endorsement key file, which has a header row and is delimited by commas, semicolons or tabs."""
 
     def __init__(self, data: bytes, domain: str, node_column: str, key_column: str | None) -> None:
-        """Parses `data`, using `domain` for rows that do not specify one. Raises `BadInput` for an invalid header."""
+        """Parses `data`, using `domain` for rows that do not specify one.
+
+        Raises `InputError` if it is not UTF-8, and `BadInput` for an invalid header.
+        """
         self.lines: list[EndorsementKeyRow] = []
         #: Error messages, keyed by line number.
         self.problems: dict[int, str] = {}
@@ -46,12 +51,16 @@ class EndorsementKeyFile:
         self._first_lines: dict[str, int] = {}
         #: The names of unrecognized columns.
         self.ignored: list[str] = []
-        is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-        # Tolerate invalid bytes, because ignored columns may use any encoding.
-        self._read(data.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace"))
+        self._read(decode_text(data))
 
     def _read(self, text: str) -> None:
-        delimiter = max(",;\t", key=text.partition("\n")[0].count)
+        try:
+            delimiter = csv.Sniffer().sniff(re.split("[\r\n]", text[:_MAX_SNIFFED_CHARACTERS])[0], ",;\t").delimiter
+        except csv.Error as error:
+            raise BadInput(
+                "line 1 is not a header with several columns",
+                "start the file with the column names, separated by commas, semicolons or tabs",
+            ) from error
         rows = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True, strict=True)
         line_number = 1
         try:
@@ -72,7 +81,8 @@ class EndorsementKeyFile:
         for option, names in (("node", (self._node_column,)), ("key", self._key_columns)):
             if not set(names) & set(columns):
                 raise BadInput(
-                    f"the header has no {' or '.join(names)} column (found: {', '.join(columns)[:200] or 'none'})",
+                    f"the header on line 1 has no {' or '.join(names)} column "
+                    f"(found: {', '.join(columns)[:200] or 'none'})",
                     f"specify the column with --{option}-column",
                 )
         for name in filter(None, columns):
@@ -107,11 +117,7 @@ class EndorsementKeyFile:
             for column, cell in cells.items()
             if cell and column.startswith(_LABEL_PREFIX)
         }
-        if any("\N{REPLACEMENT CHARACTER}" in name + value for name, value in labels.items()):
-            raise ValueError("a label is not valid UTF-8")
         tags = cells.get("tags", "").replace(",", " ").split()
-        if any("\N{REPLACEMENT CHARACTER}" in tag for tag in tags):
-            raise ValueError("a tag is not valid UTF-8")
         return EndorsementKeySpec(
             fingerprint=keys.pop(), node=cells[self._node_column].lower(), labels=labels, tags=tags
         )

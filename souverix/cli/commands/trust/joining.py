@@ -173,9 +173,9 @@ def admit(session: Session, request: str, out: Path) -> None:
         session.output.document({**result_fields, "answer": str(out)})
 
 
-def _open_input(path: str) -> IO[str]:
+def _open_input(path: str) -> IO[bytes]:
     """Opens a file, or standard input for "-". Raises `BadInput`."""
     try:
-        return click.open_file(path, errors="replace")
+        return click.open_file(path, "rb")
     except OSError as error:
         raise BadInput(f"failed to read {path}: {error.strerror}") from error

@@ -17,7 +17,7 @@ from souverix.settings.options import option
 from souverix.trust.evidence.keys import SUPPORTED_KEYS, is_supported
 from souverix.trust.evidence.release_statements import PrivateKey
 from souverix.trust.files import write_file
-from souverix.trust.keys import NamedKey, is_encrypted, to_pem
+from souverix.trust.keys import NamedKey, is_encrypted, match_passphrase, to_pem
 
 group = Verbs(
     "key",
@@ -88,6 +88,7 @@ def load_private_key(path: str, passphrase: bytes | None) -> PrivateKey:
         passphrase = None
     elif passphrase is None:
         passphrase = ask_passphrase(f"Passphrase for {path}")
+    passphrase = passphrase and match_passphrase(pem, passphrase)
     try:
         key = open_key(pem, ask_pin) if is_uri(pem) else load_pem_private_key(pem, passphrase)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:

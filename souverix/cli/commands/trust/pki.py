@@ -20,6 +20,7 @@ from souverix.cli.commands.trust.ca_files import (
     load_ca,
     load_certificates,
     read_csr_public_key,
+    read_new_passphrase_file,
     read_passphrase_file,
     require_files_absent,
 )
@@ -140,7 +141,7 @@ _new_passphrase_option = option(
     "Encrypt the new key with the passphrase on the first line of this file. By default, the key is "
     "unencrypted and readable only by its owner.",
     "new_passphrase",
-    type=read_passphrase_file,
+    type=read_new_passphrase_file,
 )
 _csr_option = option(
     "--csr FILE",
@@ -172,7 +173,7 @@ def _create_key(uri: KeyUri | None, passphrase: bytes | None) -> TlsKey:
     "--passphrase-file FILE",
     f"File containing the new passphrase (at least {MIN_PASSPHRASE} characters). Default: prompt for it.",
     "passphrase",
-    type=read_passphrase_file,
+    type=read_new_passphrase_file,
 )
 @_key_option
 def init(

@@ -22,6 +22,7 @@ from souverix.cli.results import present_write
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput
 from souverix.formatting import format_count
+from souverix.inputs.text import decode_text
 from souverix.payloads.platforms import platform_list
 from souverix.settings.options import combined, option
 from souverix.trust.bounded_files import read_bounded
@@ -149,7 +150,8 @@ def sign_pins(session: Session, file: Path, previous: Path, key_file: str, passp
     \b
     souverixctl pki pins sign pins-2.toml --previous pins-1.toml --signing-key alice.pem --out pins-2.json
     """
-    text, new_pins = _parse_file(file, lambda data: (data, read_pins(data)))
+    # Sign the text without a byte order mark, which agents of release 0.1.0 reject.
+    text, new_pins = _parse_file(file, lambda data: (decode_text(data).encode(), read_pins(data)))
     old_pins = _parse_file(previous, read_pins)
     if not old_pins.precedes(new_pins):
         raise BadInput(

@@ -65,7 +65,7 @@ def test_invalid_configuration_is_rejected_with_its_location(
 def test_missing_or_malformed_file_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot be read"):
         load_config(tmp_path / "none.toml")
-    with pytest.raises(ConfigError, match="is not valid TOML"):
+    with pytest.raises(ConfigError, match="not valid TOML"):
         load_config_text(tmp_path, "controller = [")
     with pytest.raises(ConfigError, match="controller is 1, but must be a table"):
         load_config_text(tmp_path, "controller = 1\ntrust = 1")

@@ -98,4 +98,4 @@ def test_component_without_a_signer_is_unpinned_but_invalid_pins_fail_closed() -
     assert not call_verifier(signed_target(), component="other").pins.is_pinned
     unusable = call_verifier(signed_target(BUILD.signature(DIGEST)), "name =", "other")
     assert (unusable.pins.is_pinned, unusable.proof) == (True, None)
-    assert "invalid TOML" in unusable.pins.problem
+    assert "not valid TOML" in unusable.pins.problem

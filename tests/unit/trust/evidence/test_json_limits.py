@@ -63,7 +63,7 @@ def test_errors_include_a_readable_document_name() -> None:
         b"": "the document is empty",
         b"\xef\xbb\xbf \n": "the document is empty",
         b" \n<bom/>": "the document is XML",
-        '{"a": 1}'.encode("utf-16"): "the document is encoded as UTF-16; convert it to UTF-8",
+        '{"a": 1}'.encode("utf-16"): "the document is not valid UTF-8; .* not as UTF-16",
         b'{"a": 1,\n b: 2}': "invalid JSON at line 2, column 2",
     }.items():
         with pytest.raises(BadDocument, match=words):

@@ -62,7 +62,7 @@ def test_removed_signers_cannot_sign_an_alternative_history() -> None:
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        ("name =", "invalid TOML"),
+        ("name =", "not valid TOML"),
         (pins_text(), "at least one signer is required"),
         (ALICE.pinned("app"), "name is required"),
         (pins_text(ALICE.pinned()), "signers.alice has no signing permissions"),
