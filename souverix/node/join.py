@@ -9,12 +9,14 @@ import stat
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, TextIO
+from typing import Any, BinaryIO
 
 import click
 
 from souverix.agent.v1.join_pb2 import JoinTokenDetails
 from souverix.files import write_durably
+from souverix.inputs.text import decode_text
+from souverix.inputs.toml import read_toml
 from souverix.join.errors import JoinRejected, JoinUnavailable
 from souverix.join.listener import PinnedRoots
 from souverix.join.service import SETTINGS_DIRECTORY, is_systemd_managed, start_service
@@ -30,7 +32,6 @@ from souverix.settings.addresses import split_addresses
 from souverix.settings.applications import UPDATERS
 from souverix.settings.commands import StrictCommand
 from souverix.settings.options import option
-from souverix.settings.toml_file import read_toml
 from souverix.trust.certificates import fingerprint
 from souverix.trust.files import Credentials, TrustFiles
 from souverix.trust.root_ca_rotation import must_renew
@@ -107,7 +108,7 @@ _PLACEHOLDER_HOST_NAMES = ("localhost", "localhost4", "localhost6", "ip6-localho
 )
 def join(
     token: str,
-    token_file: TextIO | None,
+    token_file: BinaryIO | None,
     config: Path,
     state_dir: Path,
     pins: Path | None,
@@ -215,7 +216,7 @@ def _find_missing_settings(
     try:
         existing_settings = read_toml(config) if config.exists() else {}
     except ValueError as error:
-        raise SettingsInvalid(f"{config} {error}") from error
+        raise SettingsInvalid(f"{config}: {error}") from error
     details = token.details if token else JoinTokenDetails()
     requested_settings = {
         "node": options["node"] or details.name,
@@ -309,7 +310,7 @@ def _add_settings(config: Path, missing_settings: dict[str, Any]) -> None:
         lines = (f"{name} = {json.dumps(value, ensure_ascii=False)}\n" for name, value in dotted_settings.items())
         text = "# Written by souverix-node join.\n" + "".join(lines)
         if config.exists():
-            text += "\n" + config.read_text("utf-8")
+            text += "\n" + decode_text(config.read_bytes())
         is_private = config.exists() and not config.stat().st_mode & stat.S_IROTH
         write_durably(config, text.encode(), private=is_private)
 
