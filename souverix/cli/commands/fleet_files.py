@@ -51,7 +51,8 @@ _SKIPPED_PRUNE = "not pruned, because another change is refused"
 _diff_options = combined(
     option(
         "-f --file DIR",
-        "A YAML or JSON file, or a directory of such files. Hidden directories are skipped. Repeatable.",
+        "A YAML or JSON file, a directory of such files, or - for standard input. "
+        "Hidden files are skipped. Repeatable.",
         "paths",
         multiple=True,
         required=True,
@@ -84,7 +85,7 @@ def diff(session: Session, paths: Sequence[Path], prune: bool, take_over: bool, 
     \b
     souverixctl diff -f fleet/
     """
-    owner, declarations = read_declarations(paths)
+    owner, declarations = read_declarations(paths, prune=prune)
     changes, _ = plan_changes(session, owner, declarations, prune=prune, take_over=take_over)
     rollouts = _show_changes(session, declarations, changes, thorough=thorough)
     if changes:
@@ -128,7 +129,7 @@ def apply(session: Session, paths: Sequence[Path], prune: bool, take_over: bool,
     souverixctl apply -f domains/ -f policies/
     souverixctl apply -f fleet/ --prune --yes   # in CI
     """
-    owner, declarations = read_declarations(paths)
+    owner, declarations = read_declarations(paths, prune=prune)
     changes, recordings = plan_changes(session, owner, declarations, prune=prune, take_over=take_over)
     _show_changes(session, declarations, changes)
     new_nodes = (change.after for change in changes if change.kind is NODES and change.before is None)
