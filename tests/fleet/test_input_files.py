@@ -94,6 +94,13 @@ def test_rendered_files_can_be_piped(fleet: Fleet) -> None:
     assert get_configuration(fleet) == {"a": 1}
 
 
+def test_printed_resources_can_be_piped_back(fleet: Fleet) -> None:
+    fleet.root.ctl("apply --yes -f -", stdin=policy("port: 5060", "ratio: 1e-07"))
+
+    for output in ("json", "yaml"):
+        fleet.root.ctl("diff -f -", stdin=fleet.root.ctl("get policy global/base -o", output).out)
+
+
 @pytest.fixture
 def production(fleet: Fleet, tmp_path: Path) -> Path:
     """An applied directory, whose subdirectory `shared` declares the policy `voice`."""

@@ -124,8 +124,9 @@ class Output:
 
     def document(self, value: Mapping[str, Any]) -> None:
         """Prints one JSON or YAML document."""
+        value = normalize_numbers(dict(value))  # Standard input is read as YAML, which rejects 5060.0.
         if self.format is Format.YAML:
-            text = write_yaml(normalize_numbers(dict(value)))
+            text = write_yaml(value)
         else:
             text = _escape_json(json.dumps(value, indent=2, ensure_ascii=False))
         self._write(text)
@@ -141,7 +142,7 @@ class Output:
                 self._write("---")
             self.message(message)
         else:
-            self._write(_escape_json(json.dumps(as_document(message), ensure_ascii=False)))
+            self._write(_escape_json(json.dumps(normalize_numbers(as_document(message)), ensure_ascii=False)))
         self._printed_documents += 1
 
     def table(self, headings: Sequence[str], rows: Sequence[Sequence[Cell]], empty: str) -> None:
