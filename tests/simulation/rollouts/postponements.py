@@ -94,6 +94,9 @@ class Postponements:
             case "quarantine" | "maintenance":
                 users.take_out_of_service(node, restriction)
                 return partial(users.return_to_service, node)
+            case "pause" if node.domain == POLICY.owner:  # The API makes no local stop in the owner's domain.
+                users.control(POLICY, "pause")
+                return partial(users.control, POLICY, "resume")
             case "pause":
                 users.control_locally(POLICY, node.domain, "pause")
                 return partial(users.resume_locally, node.domain)
