@@ -6,6 +6,7 @@ The CLI uses these rules for its plan, and the controller enforces them when it 
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
+from souverix.field_paths import unquote_path
 from souverix.v1.apply_pb2 import ManualChange
 
 #: The client names with which `apply` identifies its writes, without and with `--take-over`.
@@ -31,11 +32,12 @@ def find_overwritten(changes: Iterable[ManualChange], paths: Collection[str] | N
     """
     if paths is None:
         return list(changes)
-    written = {*paths, *(path.partition(".")[0] for path in paths if path != OWNER_PATH)}
+    all_paths = {*paths, *map(unquote_path, paths)}
+    written = {*all_paths, *(path.partition(".")[0] for path in paths if path != OWNER_PATH)}
 
     def is_overwritten(change: ManualChange) -> bool:
         if change.conflict:
-            return any(paths_overlap(field, path) for field in change.fields for path in paths)
+            return any(paths_overlap(field, path) for field in change.fields for path in all_paths)
         return not written.isdisjoint(change.fields)
 
     return list(filter(is_overwritten, changes))

@@ -57,7 +57,6 @@ Leaf = str | float | bool | None | list["Leaf"] | dict[str, "Leaf"]
 #: The keys that lead from the document root to a field.
 Path = tuple[str, ...]
 
-_PATH_SEGMENT = re.compile(r'"(?:[^"\\]|\\.)*"|[^."]+')
 _NUMBER = re.compile(r"-?(?:0|[1-9]\d*)(?:\.\d+)?(?:[eE][+-]?\d+)?", re.ASCII)
 
 #: Maximum length of a string that is parsed as a number. JSON encoders produce shorter numbers.
@@ -105,14 +104,6 @@ class ComparisonRules:
 def format_path(path: Path) -> str:
     """Formats a path in dotted notation. Ambiguous keys are quoted as JSON strings."""
     return ".".join(map(quote_segment, path))
-
-
-def parse_path(text: str) -> Path:
-    """Parses a path produced by `format_path`. Raises `ValueError` if the path is malformed."""
-    names = _PATH_SEGMENT.findall(text)
-    if ".".join(names) != text:
-        raise ValueError(f"invalid field path {text[:80]!r}: keys that contain a dot or a quote must be quoted")
-    return tuple(json.loads(name) if name.startswith('"') else name for name in names)
 
 
 def flatten_document(document: Struct) -> dict[Path, Leaf]:

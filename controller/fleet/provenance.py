@@ -230,9 +230,8 @@ def _derive_manual(proposal: Proposal, key: Key, body: Any, change: Provenance.C
         changes += without_fields(records, {*iter_fields(records)} - kept)
         paths.difference_update(iter_fields(changes))
     for path in paths:
-        digest = applied.get(path, digest_value(old.get(path)))
-        if digest != digest_value(new.get(path)):
-            change.applied_digests[path] = digest
+        if applied.get(path) != digest_value(new.get(path)):
+            change.applied_digests[path] = applied.get(path, digest_value(old.get(path)))
     return build_provenance(key, [*changes, change] if change.applied_digests else changes)
 
 

@@ -5,9 +5,12 @@ siblings that supplied the field say so, whichever sibling ranks first. For exam
 `apply` sets `ttl`: the merged value has the site's record for `trunk`, so the next `apply` does not revert it.
 
 Provenance identifies fields by JSON paths, such as "spec.components.sip.targetVersion", in which a list is one field.
+These paths are not quoted, because release 0.1.0 reads and writes them too. The key "log.level" therefore has the same
+path as the key `level` in `log`, and a manual change to either protects both.
 """
 
 import hashlib
+import re
 from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any, Final
 
@@ -22,7 +25,7 @@ from federation.events.merge import Rank, Siblings, pick_winner
 from federation.fields.documents import Path, digest_path, is_object, iter_differences, to_document
 from federation.fields.join import Join, merge_fields
 from federation.fields.stamps import StampedValue
-from souverix.field_paths import changed_fields, encode_fields
+from souverix.field_paths import changed_fields, encode_fields, unquote_path
 from souverix.internal.v1.event_pb2 import Provenance
 from souverix.manual_changes import OWNER_PATH, paths_overlap
 from souverix.v1.authority_pb2 import ControllerSettings
@@ -127,12 +130,20 @@ def to_json_path(key: Key, path: Path) -> str:
 
 
 def read_fields(key: Key, body: Any) -> dict[str, str]:
-    """Returns the JSON value of each field in a key's `body` that can be changed manually, by JSON path."""
+    """Returns the JSON value of each field in a key's `body` that can be changed manually, by JSON path.
+
+    If the path is ambiguous, a tab and the quoted path follow, so that nesting a dotted key is a change. Fields with
+    the same path take one line each.
+    """
     if key.aspect == aspects.AUTHORITY and body is not None:
         body = ControllerSettings(autonomy=body.autonomy, sync=body.sync)
         body.sync.overrides_settings = False  # Output only.
     document = MessageToDict(body) if body is not None else {}
-    fields = encode_fields(document, get_root(key)) if document else {}
+    fields: dict[str, str] = {}
+    for quoted_path, value in sorted(encode_fields(document, get_root(key)).items()) if document else ():
+        path = unquote_path(quoted_path)
+        text = value if path == quoted_path or value == "{}" else f"{value}\t{quoted_path}"
+        fields[path] = f"{fields[path]}\n{text}" if path in fields else text
     fields.pop(OWNER_PATH, None)
     return fields
 
@@ -157,5 +168,5 @@ def without_fields(changes: Iterable[Provenance.Change], paths: Container[str]) 
 
 
 def digest_value(value: str | None) -> int:
-    """Returns the digest of a value from `read_fields`, or zero for an unset field."""
-    return 0 if value is None else int.from_bytes(hashlib.sha256(value.encode()).digest()[:8])
+    """Returns the digest of the JSON in a value from `read_fields`, or zero for an unset field."""
+    return 0 if value is None else int.from_bytes(hashlib.sha256(re.sub(r"\t.*", "", value).encode()).digest()[:8])

@@ -11,12 +11,14 @@ from typing import Any
 
 import click
 
-from souverix.cli.documents import Encrypt, edit_configuration, read_configuration, read_secret, split_assignment
+from souverix.cli.configuration_keys import edit_configuration, format_key, has_key, parse_key, unset_key
+from souverix.cli.documents import Encrypt, read_configuration, read_secret, split_assignment
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput
-from souverix.field_paths import quote_segment
+from souverix.field_paths import quote_segment, unquote_path
+from souverix.manual_changes import paths_overlap
 from souverix.settings.options import combined, option
-from souverix.v1 import node_pb2, policy_pb2
+from souverix.v1 import apply_pb2, node_pb2, policy_pb2
 
 #: The options that edit the components of a policy or a node override.
 declaration_options = combined(
@@ -43,7 +45,8 @@ declaration_options = combined(
     option(
         "--config [NAME:]KEY=VALUE",
         "Set a configuration value, such as sip:log.level=debug. VALUE is parsed as JSON if "
-        "possible, and is otherwise a string. Repeatable.",
+        "possible, and is otherwise a string. Put a key that contains dots in double quotes, as in "
+        "'os:\"vm.swappiness\"=10'. Repeatable.",
         "assignments",
         multiple=True,
     ),
@@ -97,7 +100,7 @@ class _ComponentEdit:
             yield "configuration"
         assigned_keys = (key for key, _ in (*map(split_assignment, self.assignments), *self.secrets))
         for key in (*assigned_keys, *self.unset_keys):
-            yield ".".join(("configuration", *map(quote_segment, key.split("."))))
+            yield f"configuration.{format_key(parse_key(key))}"
 
 
 class ComponentEdits:
@@ -125,24 +128,29 @@ class ComponentEdits:
         return [document.SerializeToString(deterministic=True) for document in self._files.values()]
 
     def apply_to(
-        self, spec: policy_pb2.PolicySpec | node_pb2.DesiredState, find_components: Callable[[], Collection[str]]
+        self,
+        spec: policy_pb2.PolicySpec | node_pb2.DesiredState,
+        find_components: Callable[[], Collection[str]],
+        status: apply_pb2.ApplyStatus,
     ) -> list[str]:
         """Applies the edits to the components in `spec`, and returns the paths of the values that the options name.
 
         Components that end up empty are removed. If an option omits the component name, `find_components` is called to
-        list the candidate names. Raises `BadInput`.
+        list the candidate names. `status` has the resource's open conflicts. Raises `BadInput`.
         """
         edits = self._edits
         if "" in edits:
             name = _require_single_component({*find_components(), *edits} - {""})
             edits = _group_by_component(self._option_values, default_name=name)
         for name, edit in edits.items():
-            self._apply(edit, name, spec.components[name])
+            self._apply(edit, name, spec.components[name], status)
             if not spec.components[name].ByteSize():
                 del spec.components[name]
         return [f"components.{quote_segment(name)}.{path}" for name in edits for path in edits[name].iter_paths()]
 
-    def _apply(self, edit: _ComponentEdit, name: str, component: node_pb2.ComponentSpec) -> None:
+    def _apply(
+        self, edit: _ComponentEdit, name: str, component: node_pb2.ComponentSpec, status: apply_pb2.ApplyStatus
+    ) -> None:
         for field_name, value in edit.fields.items():
             setattr(component, field_name, value)
         if edit.config_file is not None:
@@ -153,7 +161,27 @@ class ComponentEdits:
                 "check the component name; to remove an inherited value, use --config "
                 f"{name}:{edit.unset_keys[0]}=null",
             )
-        edit_configuration(component.configuration, edit.assignments, edit.secrets, self._encrypt, edit.unset_keys)
+        for key in edit.unset_keys:
+            if not (has_key(component.configuration, key) or _is_contested(status, name, key) or _may_be_retry()):
+                raise BadInput(
+                    f"cannot unset {key}: this resource does not set that key for component {name}",
+                    f"check the key; to remove an inherited value, use --config {name}:{key}=null",
+                )
+        for key in edit.unset_keys:
+            unset_key(component.configuration, parse_key(key))
+        edit_configuration(component.configuration, edit.assignments, edit.secrets, self._encrypt)
+
+
+def _is_contested(status: apply_pb2.ApplyStatus, component: str, key: str) -> bool:
+    """Returns whether a configuration key is in conflict, so that unsetting it decides the conflict."""
+    path = unquote_path(f"components.{quote_segment(component)}.configuration.{key}")
+    fields = (field for change in status.manual_changes if change.conflict for field in change.fields)
+    return any(paths_overlap(field, f"{field.partition('.')[0]}.{path}") for field in fields)
+
+
+def _may_be_retry() -> bool:
+    """Returns whether the user has passed --request-id, in which case an earlier run may have made the change."""
+    return click.get_current_context().get_parameter_source("request_id") is click.core.ParameterSource.COMMANDLINE
 
 
 def fetch_reported_components(session: Session, **selection: Any) -> set[str]:
@@ -180,8 +208,8 @@ def _group_by_component(option_values: Mapping[str, Any], default_name: str) -> 
 
     def split(text: str, separator: str) -> tuple[_ComponentEdit, str]:
         name, matched_separator, rest = text.partition(separator)
-        # A separator can also be part of a path, as in ./a=b.yaml, or of a value, as in url=sip:host.
-        if not matched_separator or "/" in name or "=" in name:
+        # A separator can also be in a path, as in ./a=b.yaml, in a value, as in url=sip:host, or in a quoted key.
+        if not matched_separator or any(char in name for char in '/="'):
             name, rest = "", text
         return edits[name.strip() or default_name], rest
 

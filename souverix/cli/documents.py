@@ -1,7 +1,7 @@
 """Reads configurations, specs and resources from files, from standard input and from KEY=VALUE options."""
 
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,7 +11,6 @@ from google.protobuf.message import Message
 from google.protobuf.struct_pb2 import Struct
 
 from souverix.cli.field_errors import PARSE_ERRORS, FieldError, field_errors, iter_empty_sequences
-from souverix.cli.output.json_yaml import read_flag_value
 from souverix.client.errors import BadInput
 from souverix.inputs.document_values import Secret
 from souverix.inputs.documents import parse_documents
@@ -102,54 +101,6 @@ def read_configuration(path: str, encrypt: Encrypt = reject_secret) -> Struct:
     struct = Struct()
     parse_into(read_document(path, encrypt), struct, path)
     return struct
-
-
-def edit_configuration(
-    struct: Struct,
-    assignments: Sequence[str],
-    secrets: Sequence[tuple[str, str]] = (),
-    encrypt: Encrypt = reject_secret,
-    unset_keys: Sequence[str] = (),
-) -> None:
-    """Removes `unset_keys`, then sets the KEY=VALUE `assignments` and the encrypted `secrets`. Raises `BadInput`."""
-    for key in unset_keys:
-        _unset(struct, key.split("."))
-    values: list[tuple[str, Any]] = []
-    for assignment in assignments:
-        key, text = split_assignment(assignment)
-        values.append((key, read_flag_value(text, f"the value of {key}")))
-    values += [(key, encrypt(text, tuple(key.split(".")))) for key, text in secrets]
-    assigned_keys: list[str] = []
-    for key, value in collect_assignments(values).items():
-        for earlier_key in assigned_keys:
-            if earlier_key.startswith(f"{key}."):
-                raise BadInput(
-                    f"setting {key} would discard the value of {earlier_key}",
-                    f"set {key} first, or remove one of the two options",
-                )
-        assigned_keys.append(key)
-        parent_struct = struct
-        *parents, field_name = key.split(".")
-        for parent in parents:
-            if parent in parent_struct and parent_struct.fields[parent].WhichOneof("kind") != "struct_value":
-                raise BadInput(f"cannot set {key}: {parent} is not a mapping")
-            parent_struct = parent_struct.get_or_create_struct(parent)
-        parse_into({field_name: value}, parent_struct, f"the value of {key}", merge=True)
-
-
-def _unset(document: Struct, field_path: Sequence[str]) -> None:
-    """Removes a field, if present, along with any parent objects that become empty."""
-    field_name, *remaining_path = field_path
-    if field_name not in document.fields:
-        return
-    if remaining_path:
-        nested_document = document.fields[field_name].struct_value
-        if not nested_document.fields:
-            return
-        _unset(nested_document, remaining_path)
-        if nested_document.fields:
-            return
-    del document.fields[field_name]
 
 
 def read_document(path: str, encrypt: Encrypt = reject_secret) -> dict[str, Any]:

@@ -427,7 +427,7 @@ class Resource:
                 filter=impact.node_filter(spec) if impact else "",
             )
 
-        return edits.apply_to(spec, find_components)
+        return edits.apply_to(spec, find_components, resource.apply_status)
 
     def add_set(self, example: str, extra_help: str = "", after: Callable[[Session, Any], None] | None = None) -> None:
         """Registers the `set KIND NAME` command. See `add_action` for `extra_help` and `after`."""
@@ -457,6 +457,7 @@ class Resource:
                     _, current_resource = self.fetch(session, name)
                     updated_resource.spec.CopyFrom(current_resource.spec)
                     updated_resource.etag = etag or current_resource.etag
+                    updated_resource.apply_status.CopyFrom(current_resource.apply_status)
                 set_paths = apply_options(updated_resource.spec, option_values)
                 set_paths += unset(updated_resource.spec, option_values["unset"], set_paths)
                 if edits:

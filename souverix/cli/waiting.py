@@ -16,6 +16,7 @@ from souverix.cli.resources import Resource
 from souverix.cli.session import Session
 from souverix.client import Client, Context, StatusCode
 from souverix.client.errors import ApiError, BadInput, WaitedTooLong
+from souverix.field_paths import unquote_path
 from souverix.formatting import enum_name, format_duration
 from souverix.settings.options import option
 
@@ -176,7 +177,7 @@ class _Comparison:
             self._fields.append(field)
             descriptor = field.message_type
             if descriptor is not None and descriptor.GetOptions().map_entry and remaining_path:
-                self._map_key = remaining_path
+                self._map_key = unquote_path(remaining_path)
                 return
             if field.is_repeated or (descriptor is None and remaining_path):
                 raise BadInput(f"{self._path} is not a scalar field", "use a string, number, boolean or enum field")

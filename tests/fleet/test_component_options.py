@@ -37,7 +37,7 @@ def test_options_change_only_the_specified_fields(fleet: Fleet) -> None:
     )
 
     ctl(
-        "set policy global/base --version old= --unset-config sip:log.level --unset-config sip:kept.no"
+        "set policy global/base --version old= --unset-config sip:log.level"
         " --config sip:inherited=null --config-file db=- --config db:port=1 --config-mode replace",
         stdin="size: 2",
     )
@@ -50,6 +50,26 @@ def test_options_change_only_the_specified_fields(fleet: Fleet) -> None:
     assert "db=7,sip=1" in ctl("get policies").out
     mistyped = ctl("set policy global/base --unset-config spi:kept", code=ExitCode.USAGE)
     assert "no configuration for component spi" in mistyped.err
+
+
+def test_keys_that_contain_dots_can_be_set_and_unset(fleet: Fleet) -> None:
+    ctl = fleet.root.ctl
+    ctl("create policy global/base --config-file os=-", stdin="{net.ipv4.ip_forward: 0, vm.swappiness: 60}")
+
+    for option in ("--config os:net.ipv4.ip_forward=1", "--unset-config os:vm.swappiness"):
+        assert "quote the key" in ctl(f"set policy global/base {option}", code=ExitCode.USAGE).err
+    ctl("""set policy global/base --config 'os:"net.ipv4.ip_forward"=1' --unset-config '"vm.swappiness"'""")
+
+    assert components(fleet) == {"os": {"configuration": {"net.ipv4.ip_forward": 1}}}
+
+
+def test_unsetting_a_key_that_is_not_set_is_an_error(fleet: Fleet) -> None:
+    ctl = fleet.root.ctl
+    ctl("create node n1")
+    for verb, resource in (("create", "policy global/base"), ("set", "desired-state n1")):
+        ctl(f"{verb} {resource} --config sip:kept=1")
+        for key in ("kpet", "kept.no"):
+            assert f"cannot unset {key}" in ctl(f"set {resource} --unset-config sip:{key}", code=ExitCode.USAGE).err
 
 
 def test_component_name_is_optional_when_unambiguous(fleet: Fleet) -> None:

@@ -72,6 +72,27 @@ def test_ci_does_not_reinstall_an_undone_release(sites: Sites) -> None:
     assert daemon.versions == ["2.0", "1.0"]
 
 
+def test_replacing_a_dotted_key_with_nested_keys_is_a_change(fleet: Fleet) -> None:
+    apply(fleet, policy(**{"log.level": "debug"}))
+    assert 'configuration."log.level": "debug" → none' in apply(fleet, policy(log={"level": "debug"})).out
+    assert configuration_of(fleet.root) == {"log": {"level": "debug"}}
+
+    fleet.root.ctl("set policy global/sip --config-file app=-", stdin="log.level: debug")
+    apply(fleet, policy(log={"level": "debug"}), code=KEPT)
+
+
+def test_a_manual_change_to_a_dotted_key_keeps_the_path_of_release_0_1_0(fleet: Fleet) -> None:
+    ctl = fleet.root.ctl
+    apply(fleet, policy(**{"log.level": "info"}))
+    ctl("set policy global/sip --config-file app=-", stdin="log.level: debug")
+
+    (change,) = ctl("get policy global/sip -o json").json["policy"]["applyStatus"]["manualChanges"]
+    assert change["fields"] == ["spec.components.app.configuration.log.level"]
+    assert "cannot apply" in apply(fleet, policy(**{"log.level": "warn"}), code=KEPT).out
+    ctl("set policy global/sip --config-file app=-", stdin="log.level: info")
+    apply(fleet, policy(**{"log.level": "warn"}))
+
+
 class Case(NamedTuple):
     name: str
     #: The declared fields, in which VALUE stands for each of `values` in turn.

@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 
 from google.protobuf.struct_pb2 import Struct
 
-from controller.fleet.configuration_drift import format_path, parse_path
+from controller.fleet.configuration_drift import format_path
 from controller.fleet.desired.effective import (
     GOVERNED_FIELDS,
     Contribution,
@@ -17,6 +17,7 @@ from controller.fleet.desired.sources import contributions_by_key, find_winning_
 from controller.fleet.documents import Keys, is_within, leaf_paths
 from controller.fleet.drift_waivers import COMPONENTS_FIELD
 from controller.fleet.state_view import summarize_names
+from souverix.field_paths import parse_path
 
 #: Maximum number of keys listed in a note, which must fit in one table row.
 MAX_LISTED: Final = 5

@@ -12,7 +12,7 @@ from controller.features.nodes.causes import MAX_LISTED, FieldCause, find_causes
 from controller.features.nodes.history import build_event_message
 from controller.features.nodes.reads import build_full_node
 from controller.fleet.assignment.rules import id_or_empty
-from controller.fleet.configuration_drift import format_path, parse_path
+from controller.fleet.configuration_drift import format_path
 from controller.fleet.conflicts import flatten_fields
 from controller.fleet.desired.effective import (
     GOVERNED_FIELDS,
@@ -60,6 +60,7 @@ from federation.events.identifiers import Aspect, Key
 from federation.events.merge import WIN_EXPLANATIONS, Rank, Siblings, find_win_reason
 from federation.fields import documents
 from federation.fields.join import FieldConflict, FieldMerge, merge_fields
+from souverix.field_paths import parse_path
 from souverix.protojson import parse_message
 from souverix.v1 import history_pb2, node_pb2
 

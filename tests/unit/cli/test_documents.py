@@ -7,7 +7,8 @@ import yaml
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.struct_pb2 import Struct
 
-from souverix.cli.documents import edit_configuration, parse_into, read_configuration, read_document, read_resource
+from souverix.cli.configuration_keys import edit_configuration
+from souverix.cli.documents import parse_into, read_configuration, read_document, read_resource
 from souverix.cli.output.json_yaml import write_yaml
 from souverix.client.errors import BadInput
 from souverix.inputs.text import MAX_INPUT_BYTES
@@ -48,6 +49,30 @@ def test_an_assignment_cannot_discard_an_earlier_assignment(assignments: list[st
 def test_an_assignment_can_extend_or_repeat_an_earlier_assignment() -> None:
     document = apply_edits(["ab.c=1", 'a={"b": 1}', "a.c=2", "a.c=2"])
     assert MessageToDict(document) == {"ab": {"c": 1.0}, "a": {"b": 1.0, "c": 2.0}}
+
+
+@pytest.mark.parametrize(
+    ("assignments", "expected"),
+    [
+        (['"vm.swappiness"=10'], {"vm.swappiness": 10}),
+        (['hosts."a.example".port=1', "hosts.b=2"], {"hosts": {"a.example": {"port": 1}, "b": 2}}),
+        (['"a.b"=1', "a=2"], {"a.b": 1, "a": 2}),
+        (['"a"=1', "a=1"], {"a": 1}),
+    ],
+)
+def test_a_quoted_key_can_contain_dots(assignments: list[str], expected: dict[str, object]) -> None:
+    assert MessageToDict(apply_edits(assignments)) == expected
+
+
+@pytest.mark.parametrize("key", ["a..b", ".a", "a.", '"a', 'a"b"', '"\\q"'])
+def test_a_malformed_key_is_rejected(key: str) -> None:
+    with pytest.raises(BadInput, match="invalid configuration key"):
+        apply_edits([f"{key}=1"])
+
+
+def test_an_existing_dotted_key_is_not_duplicated_as_nested_keys() -> None:
+    with pytest.raises(BadInput, match=r'has the key hosts\."a\.example"\.port'):
+        apply_edits(["hosts.a.example.port=2"], apply_edits(['hosts."a.example".port=1']))
 
 
 def test_a_date_in_a_file_stays_a_string(tmp_path: Path) -> None:

@@ -60,6 +60,7 @@ from souverix.client.software import (
     reported_versions,
 )
 from souverix.client.waits import has_unstated_end, name_waiting_change
+from souverix.field_paths import parse_path
 from souverix.formatting import enum_field_name, format_count, normalize_numbers
 from souverix.settings.applications import REMOVALS
 from souverix.settings.options import option
@@ -108,7 +109,7 @@ def _format_declared_value(event: history_pb2.NodeEvent, field: str) -> str:
     field is absent.
     """
     value: Any = MessageToDict(event.document)
-    for key in field.removeprefix("effective_desired_state.desired_state.").split("."):
+    for key in parse_path(field.removeprefix("effective_desired_state.desired_state.")):
         if not (isinstance(value, dict) and key in value):
             return format_event_content(event)
         value = value[key]

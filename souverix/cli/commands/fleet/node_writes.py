@@ -96,12 +96,15 @@ def set_desired_state(session: Session, name: str, replace: bool, etag: str | No
         updated_node.name, updated_node.etag = name, etag or ""
         set_paths = apply_options(updated_node.desired_state, option_values)
         if edits:
+            current_node = node_pb2.Node()
             if not replace:
                 _, current_node = NODES.fetch(session, name, read_mask=_DESIRED_STATE_MASK)
                 updated_node.desired_state.components.MergeFrom(current_node.desired_state.components)
                 updated_node.etag = etag or current_node.etag
             component_paths = edits.apply_to(
-                updated_node.desired_state, lambda: get_node_component_names(NODES.fetch(session, name)[1])
+                updated_node.desired_state,
+                lambda: get_node_component_names(NODES.fetch(session, name)[1]),
+                current_node.apply_status,
             )
             named_paths = [f"desired_state.{path}" for path in (*set_paths, *component_paths)]
             set_paths.append("components")
