@@ -205,14 +205,22 @@ def read_resource[Resource: Message](
         kind: The resource's message type.
         encrypt: Encrypts values that are tagged !secret.
     """
+    return read_resource_and_fields(path, noun, kind, encrypt)[0]
+
+
+def read_resource_and_fields[Resource: Message](
+    path: str, noun: str, kind: type[Resource], encrypt: Encrypt
+) -> tuple[Resource, set[str]]:
+    """Like `read_resource`, but also returns the names of the spec fields that the file has, even as null or false."""
     document = read_document(path, lambda text, names: encrypt(text, path_within_configuration(names)))
     if set(document) == {noun} and isinstance(document[noun], dict):
         document = document[noun]
     resource: Any = kind()
     parse_into(document, resource if "spec" in document else resource.spec, path)
     resource.spec.SetInParent()
-    result: Resource = resource
-    return result
+    names = document.get("spec", document) or ()
+    fields = resource.spec.DESCRIPTOR.fields
+    return resource, {field.name for field in fields if field.name in names or field.json_name in names}
 
 
 def parse_into(document: Any, message: Message, location: str, *, merge: bool = False) -> None:

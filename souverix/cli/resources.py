@@ -18,7 +18,7 @@ from rich.text import Text
 from souverix.cli import listing, options, verbs
 from souverix.cli.component_options import ComponentEdits, fetch_reported_components
 from souverix.cli.confirmation import MAX_NODES_WITHOUT_PROMPT, Subtree, any_of, confirm, dry_run, yes_option
-from souverix.cli.documents import Encrypt, read_resource, reject_secret
+from souverix.cli.documents import Encrypt, read_resource, read_resource_and_fields, reject_secret
 from souverix.cli.kinds import KINDS, RESOURCES
 from souverix.cli.output.output import as_document
 from souverix.cli.requests import (
@@ -76,6 +76,8 @@ class Resource:
     columns: Columns = field(default_factory=dict)
     #: The top-level fields that clients can write. `set -f` replaces each one that is present in the file.
     writable: Sequence[str] = ("spec",)
+    #: The spec fields that `set -f` leaves unchanged if the file omits them.
+    kept_if_omitted: Sequence[str] = ()
     #: The top-level message fields that the Create request sets, but the Update request cannot change.
     set_on_creation: Sequence[str] = ()
     #: The kind's name on the command line, if it differs from `noun`.
@@ -435,9 +437,11 @@ class Resource:
         def run(session: Session, name: str, file: str | None, etag: str | None, **option_values: Any) -> None:
             updated_resource = self.message(name=name)
             replaced_fields: list[str] = []
+            kept_fields: set[str] = set()
             encrypt = _select_encryptor(session, name, option_values)
             if file:
-                from_file = read_resource(file, self.field, self.message, encrypt)
+                from_file, file_fields = read_resource_and_fields(file, self.field, self.message, encrypt)
+                kept_fields = set(self.kept_if_omitted) - file_fields
                 if from_file.name not in ("", name):
                     raise BadInput(
                         f"{file} describes {from_file.name}, not {name}",
@@ -466,6 +470,9 @@ class Resource:
                 if not set_paths and not file:
                     raise BadInput("no changes specified", "specify a field to change, or a file with -f")
                 paths = replaced_fields or [f"spec.{path}" for path in set_paths]
+                if omitted_fields := kept_fields.difference(set_paths):
+                    spec_fields = updated_resource.spec.DESCRIPTOR.fields
+                    paths = [f"spec.{field.name}" for field in spec_fields if field.name not in omitted_fields]
                 if not edits or file:
                     self.check_blind_update(session, updated_resource, paths)
                     return self.update(session, updated_resource, paths, option_values)

@@ -494,6 +494,15 @@ POLICIES = Resource(
     noun="supply policy",
     plural="supply policies",
     names="domains/*/supply-policy",
+    # An omission must not relax the policy.
+    kept_if_omitted=(
+        "enforcement",
+        "closed",
+        "requirements",
+        "min_slsa_build_level",
+        "severity_limit",
+        "pin_rotations",
+    ),
     metavar="DOMAIN",
     example="region-a",
     spec_options=(
@@ -531,6 +540,9 @@ add_edit(POLICIES)
 POLICIES.add_set(
     "-f supply-policy.yaml",
     """
+
+An omission never relaxes the policy: enforcement, closed, requirements, min_slsa_build_level, severity_limit and
+pin_rotations keep their values unless the file has them. To clear one, set it to null.
 
 \b
 enforcement: ENFORCEMENT_MODE_ENFORCE

@@ -147,7 +147,7 @@ add_edit(POLICIES)
 @option("--max-age DURATION", "How long a successful attestation remains valid, such as 3h.", type=parse_duration)
 @option(
     "--on-failure",
-    "Action to take when attestation fails. Default: attention.",
+    "Action to take when attestation fails. Default: the current action, initially attention.",
     type=options.EnumChoice(attestation_pb2.FailureAction),
 )
 @option("--empty-policy", "Set a policy with no requirements.")
@@ -179,7 +179,11 @@ def set_policy(
         )
     request = attestation_pb2.UpdateAttestationPolicyRequest()
     request.policy.name, request.policy.etag = name, option_values["etag"] or ""
-    request.update_mask.paths.append("spec")
+    if empty_policy or option_values["on_failure"]:
+        request.update_mask.paths.append("spec")
+    else:  # Omitting --on-failure must not end the quarantine of failing nodes.
+        fields = request.policy.spec.DESCRIPTOR.fields
+        request.update_mask.paths.extend(f"spec.{field.name}" for field in fields if field.name != "on_failure")
     apply_options(request.policy.spec, option_values)
     rules: dict[str, list[str]] = {}
     for text in allowed:
