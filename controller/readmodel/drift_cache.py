@@ -18,6 +18,7 @@ from typing import NamedTuple
 from controller.fleet.assignment import record
 from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.assignment.evidence import is_down
+from controller.fleet.assignment.guard import may_have_own_configuration
 from controller.fleet.assignment.policy_statuses import serialize_policy_statuses
 from controller.fleet.assignment.redundancy_groups import find_group_rule
 from controller.fleet.assignment.report import (
@@ -209,6 +210,7 @@ def _report_inputs(domain: str, subject: str, actual: node_pb2.ActualState, spec
             *(component.config_hash, component.HasField("configuration")),
             *(component.updater, component.is_application, component.is_unmanaged),
             *(component.version_was_declared, component.configuration_was_declared),
+            may_have_own_configuration(component),
             component.applied_spec_digest,
             describe_file_drift(component.files, get_node_labels(domain, subject, spec))[0]
             if component.HasField("files")

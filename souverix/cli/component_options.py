@@ -67,8 +67,8 @@ declaration_options = combined(
     ),
     option(
         "--config-mode",
-        "Whether to merge the configuration into the inherited configuration or replace it. Default: "
-        "the current mode, initially merge.",
+        "Whether to merge the configuration into the inherited configuration or replace it. Only replace "
+        "erases the keys that a node had before its first declaration. Default: the current mode, initially merge.",
         "configuration_mode",
         type=click.Choice(["merge", "replace"]),
     ),

@@ -3,7 +3,11 @@
 import json
 from typing import Any
 
-from tests.fleet.fleet import Fleet
+import pytest
+
+from souverix.node.updates.updater import CallResult
+from tests.fleet.fleet import Controller, Fleet
+from tests.fleet.sites import Daemon, Sites
 from tests.support.builders.signers import Signer
 
 
@@ -13,7 +17,7 @@ def format_signers(name: str) -> str:
 
 
 def read_spec(fleet: Fleet, kind: str) -> Any:
-    return fleet.root.ctl(f"get {kind} global -o json").json["policy"].get("spec", {})
+    return fleet.root.ctl(f"describe {kind} global -o json").json["policy"].get("spec", {})
 
 
 def test_setting_the_signers_does_not_end_enforcement(fleet: Fleet) -> None:
@@ -57,3 +61,69 @@ def test_setting_an_attestation_policy_keeps_an_omitted_failure_action(fleet: Fl
     assert read_spec(fleet, "attestation-policy") == expected_spec
     ctl("set attestation-policy global --empty-policy")
     assert not read_spec(fleet, "attestation-policy")
+
+
+EXISTING = {"trunk": "sip.carrier.example", "port": 5060}
+
+
+def add_configured_node(sites: Sites, controller: Controller | None = None) -> Daemon:
+    node = sites.add_node("n1", controller)
+    node.config_file.write_text(json.dumps(EXISTING))
+    node.host.restart()
+    sites.wait(10)
+    return node
+
+
+def read_configuration(node: Daemon) -> Any:
+    return json.loads(node.config_file.read_text())
+
+
+def test_a_first_declaration_erases_existing_keys_only_on_request(sites: Sites) -> None:
+    node, create = add_configured_node(sites), "create policy global/logging --config sip:log=info"
+    assert "existing keys port, trunk" in sites.ctl(f"{create} --dry-run").out
+
+    sites.ctl(f"{create} --yes")
+    sites.wait(30)
+    assert read_configuration(node) == EXISTING
+    (item,) = sites.fleet.root.attention("COMPONENT_GUARDED")
+    assert "existing keys port, trunk" in item.cause
+    assert "existing keys port, trunk" in sites.ctl("get drift n1").out
+
+    sites.ctl("set policy global/logging --config-mode replace")
+    sites.wait(30)
+    assert read_configuration(node) == {"log": "info"}
+
+
+def test_a_policy_does_not_erase_the_keys_of_a_node_that_joins_a_disconnected_zone(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The agent connects before its updater has inspected the component."""
+    zone = sites.fleet.add_controller("zone")
+    sites.ctl("create policy global/logging --config sip:log=info")
+    sites.wait(3)
+    sites.fleet.partition(zone)
+    with monkeypatch.context() as patch:
+        patch.setattr(Daemon, "run_verb", lambda *_: CallResult(1, "still booting"))
+        node = sites.add_node("n1", zone)
+    node.config_file.write_text(json.dumps(EXISTING))
+    sites.wait(120)
+    assert read_configuration(node) == EXISTING
+
+    zone.ctl("set desired-state n1 --config sip:port=5061 --config sip:trunk=null")
+    sites.wait(30)
+    assert read_configuration(node) == {"log": "info", "port": 5061}
+
+
+def test_a_held_revision_does_not_become_a_rollback_target(sites: Sites) -> None:
+    node, strategy = add_configured_node(sites), {"maxUnavailable": 1, "soakTime": "600s"}
+    sites.push("1.0", strategy, log="info")
+    sites.wait(60)
+    assert "existing keys port, trunk" in sites.ctl("get drift n1").out
+
+    sites.push("1.0", strategy, log="info", trunk=EXISTING["trunk"], port=EXISTING["port"])
+    sites.wait_until(lambda: "log" in read_configuration(node))
+    sites.wait(30)
+    sites.ctl("rollout abort global/sip --reason test")
+    sites.wait(120)
+
+    assert EXISTING.items() <= read_configuration(node).items()

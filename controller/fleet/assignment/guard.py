@@ -8,8 +8,14 @@ from collections.abc import Mapping
 from copy import deepcopy
 from typing import NamedTuple
 
+from controller.fleet.assignment.report import compute_spec_digest
 from controller.fleet.assignment.restore_holds import UnexplainedComponent
-from controller.fleet.desired.effective import EffectiveState
+from controller.fleet.audit.changes import truncate_value
+from controller.fleet.configuration_drift import compute_configuration_hash, flatten_document, format_path
+from controller.fleet.desired.effective import EffectiveState, GovernedField
+from controller.fleet.documents import get_value, leaf_paths
+from controller.fleet.drift_waivers import CONFIGURATION_FIELD
+from controller.fleet.state_view import summarize_names
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from souverix.component_versions import explain_irreversible
 from souverix.settings.applications import REMOVALS
@@ -17,6 +23,18 @@ from souverix.v1 import artifact_pb2, node_pb2
 
 #: Used as the source name instead of the node's own name, so that equivalent nodes can share cached results.
 OVERRIDE = "the node's override"
+
+#: Maximum number of configuration keys that a reason names.
+MAX_NAMED_KEYS = 10
+
+#: The states of an update that leaves, or may leave, the previous configuration in place.
+_UNDONE_STATES = (
+    node_pb2.UPDATE_STATE_ROLLING_BACK,
+    node_pb2.UPDATE_STATE_ROLLED_BACK,
+    node_pb2.UPDATE_STATE_INTERRUPTED,
+    node_pb2.UPDATE_STATE_FAILED,
+    node_pb2.UPDATE_STATE_STUCK,
+)
 
 
 class RenderedSpec(NamedTuple):
@@ -62,7 +80,7 @@ def render(
             reason = why_version_blocked(spec.target_version, state, supply_policy, domain)
         else:
             reason = why_values_orphaned(effective, state)
-        if reason:
+        if reason := reason or why_keys_erased(effective, state):
             guarded_components[state.name] = reason
             del components[state.name]
         elif is_configuration_withdrawn(spec, state):
@@ -126,6 +144,62 @@ def why_values_orphaned(effective: EffectiveState, state: node_pb2.ComponentStat
         f"the version of {state.name} is no longer declared, but other settings for the component "
         f"remain in {', '.join(sorted(sources))}; declare a version or remove those settings"
     )
+
+
+def why_keys_erased(effective: EffectiveState, state: node_pb2.ComponentState) -> str:
+    """Returns an explanation if a component's first declared configuration may erase keys, or else an empty string.
+
+    The declared document replaces the node's file, and no revision could restore the keys that only this file has. The
+    declarations must therefore set or remove every existing key, or one of them must have the mode REPLACE.
+    """
+    spec = effective.desired.components.get(state.name)
+    if spec is None or not spec.HasField("configuration") or not may_have_own_configuration(state):
+        return ""
+    if state.applied_spec_digest == compute_spec_digest(spec):
+        return ""  # The component has matched this spec without an update, so any other key is drift.
+    contributions = effective.contributions[GovernedField(CONFIGURATION_FIELD, state.name)]
+    if not all(contribution.is_patch for contribution in contributions):
+        return ""
+    if not state.config_hash:
+        return f"{state.name} has not been inspected, so its first declared configuration might erase existing keys"
+    if not state.HasField("configuration"):
+        if state.config_hash == compute_configuration_hash(spec.configuration):
+            return ""
+        return (
+            f"the existing configuration of {state.name} is too large to report, so its first declared configuration "
+            "might erase keys; replace it with --config-mode replace"
+        )
+    declared_paths = {
+        path
+        for contribution in contributions
+        for path in leaf_paths(contribution.value)
+        if not get_value(contribution.value, path).HasField("struct_value")  # Merging an empty object sets nothing.
+    }
+    declared_objects = {path[:length] for path in declared_paths for length in range(len(path))}
+    erased_keys = [
+        truncate_value(format_path(path))
+        for path in sorted(flatten_document(state.configuration).keys() - declared_objects)
+        if not any(path[: length + 1] in declared_paths for length in range(len(path)))
+    ]
+    if not erased_keys:
+        return ""
+    return (
+        f"the first declared configuration of {state.name} would erase its existing keys "
+        f"{summarize_names(erased_keys, MAX_NAMED_KEYS)}; declare these keys, set them to null, or replace the "
+        "configuration with --config-mode replace"
+    )
+
+
+def may_have_own_configuration(state: node_pb2.ComponentState) -> bool:
+    """Returns whether a component may run a configuration that no desired state has supplied or overwritten yet."""
+    # Only the agent writes the configuration of a component that has no updater.
+    if state.configuration_was_declared or state.is_unmanaged:
+        return False
+    if any(update.config_hash and update.state not in _UNDONE_STATES for update in state.updates):
+        return False
+    # A new agent connects before its first inspection. An application is inspected only after it has been declared.
+    is_uninspected = state.health == node_pb2.RUNTIME_HEALTH_UNKNOWN and not (state.version or state.is_application)
+    return bool(state.config_hash) or is_uninspected
 
 
 def is_configuration_withdrawn(spec: node_pb2.ComponentSpec, state: node_pb2.ComponentState) -> bool:

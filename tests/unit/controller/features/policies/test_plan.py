@@ -170,11 +170,16 @@ async def test_irreversible_release_is_reported_before_upgrade_and_downgrade(con
 
 async def test_removed_values_are_listed_by_key(controller: Controller) -> None:
     await add(controller, "n1", configuration={"tls": {"key": "secret", "port": 1}})
-    assert await warnings(controller, app("1.0", {"tls": {"port": 2}})) == {
-        "node n1: configuration keys of app will be removed: tls.key"
-    }
-    assert await warnings(controller, {"modem": {"configuration": {"apn": "x"}}}) == {
-        "node n1: the existing unmanaged configuration of modem will be replaced entirely"
+    components = app("1.0", {"tls": {"port": 2}}) | {"modem": node_pb2.ComponentSpec(configuration={"apn": "x"})}
+    app_warning, modem_warning = sorted(await warnings(controller, components))
+    assert app_warning.startswith("node n1: app will not be updated: the first declared configuration of app would")
+    assert modem_warning.startswith("node n1: modem will not be updated: the existing configuration of modem is too")
+
+    spec = {"components": components, "configuration_mode": "CONFIGURATION_MODE_REPLACE", "strategy": {}}
+    request = policy_pb2.PreviewPolicyRequest(name=f"domains/{ROOT}/policies/p", spec=spec)
+    assert set((await controller.stub.PreviewPolicy(request)).warnings) == {
+        "node n1: configuration keys of app will be removed: tls.key",
+        "node n1: the existing unmanaged configuration of modem will be replaced entirely",
     }
 
 
