@@ -85,6 +85,11 @@ class Author(NamedTuple):
         """Whether the client is `souverixctl apply`."""
         return self.client in (APPLY_CLIENT, TAKE_OVER_CLIENT)
 
+    def get_stored_reason(self, aspect: Aspect) -> str:
+        """Returns the reason for an event of `aspect`. Only declarations that can hide a managed value store one."""
+        is_declaration = aspect in (aspects.POLICY_REVISION, aspects.DESIRED_STATE)
+        return truncate_value(self.reason, _MAX_REASON_CHARS) if is_declaration else ""
+
 
 def derive_provenance(proposal: Proposal, key: Key, body: Any, author: Author) -> Provenance | None:
     """Returns the provenance of the event that writes `body` to `key`, or None if the resource is not managed.

@@ -249,6 +249,8 @@ class NodeSummary(NamedTuple):
     inventory_ms: Int64 = 0
     #: A hash of the newest SBOM history entry of the host and of each component.
     lineage_hash: Int64 = 0
+    #: True if the node has an override or a drift waiver, even an expired one.
+    has_exceptions: bool = False
 
 
 COLUMNS: Final = parse_column_specs(NodeSummary)
@@ -486,6 +488,8 @@ def _derive_fields(bodies: Bodies) -> dict[str, Any]:
     fields: dict[str, Any] = {}
     spec, actual = bodies.get(NODE_SPEC), bodies.get(ACTUAL_STATE)
     incident, attestation = bodies.get(RECONNECT_INCIDENT), bodies.get(ATTESTATION)
+    override, waivers = bodies.get(DESIRED_STATE), bodies.get(DRIFT_WAIVER)
+    fields["has_exceptions"] = any(body is not None and body.ByteSize() for body in (override, waivers))
     existence = bodies.get(EXISTENCE)
     if existence is not None and existence.HasField("time"):
         fields["create_ms"] = existence.time.ToMilliseconds()

@@ -126,6 +126,7 @@ class WriteContext(NamedTuple):
             request_digest=self.request_digest,
             unconfirmed=self.unconfirmed,
             provenance=provenance,
+            reason=author.get_stored_reason(aspect) if author else "",
             decides=decides,
         )
 

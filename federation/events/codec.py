@@ -323,6 +323,7 @@ def encode_event(
     last_write_wins: bool = False,
     is_master: bool = True,
     provenance: event_pb2.Provenance | None = None,
+    reason: str = "",
     stamps: event_pb2.FieldStamps | None = None,
     has_overruled: bool = False,
 ) -> bytes:
@@ -350,6 +351,8 @@ def encode_event(
         header.moved_from.CopyFrom(moved_from)
     if provenance is not None:
         header.provenance.CopyFrom(provenance)
+    if reason:
+        header.reason = reason
     if stamps is not None:
         header.stamps.CopyFrom(stamps)
         header.has_overruled = has_overruled

@@ -534,6 +534,7 @@ def copy_write(
         ),
         context=context,
         provenance=read_provenance(old_key, siblings if is_merged else (write,), rank),
+        reason=event.reason,
     )
 
 

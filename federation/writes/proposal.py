@@ -255,6 +255,7 @@ class Proposal:
         context: CausalContext | None = None,
         last_write_wins: bool | None = None,
         provenance: event_pb2.Provenance | None = None,
+        reason: str = "",
         decides: Collection[Path] = (),
     ) -> Write[B]:
         """Stages an event and returns it. By default it supersedes the key's values, unless the aspect is grow-only.
@@ -276,6 +277,7 @@ class Proposal:
             last_write_wins: Overrides the domain's conflict strategy, for an event that represents an earlier one.
             provenance: The manual changes in `body`, if the resource is managed as a file. An authority record
                 keeps its previous provenance by default, because joins and transfers do not change its settings.
+            reason: The principal's reason, if viewers of the resource need it.
             decides: The paths under which contested fields count as changed even if their values stay the same.
 
         Raises:
@@ -326,6 +328,7 @@ class Proposal:
             last_write_wins=last_write_wins,
             is_master=self.state.authority.is_master_of_record(self._origin.controller, domain),
             provenance=provenance,
+            reason=reason,
             stamps=stamps,
             has_overruled=has_overruled,
         )

@@ -104,8 +104,8 @@ class AttentionFeed:
             self._named_sources[source] = partial(self._run_probes, source)
         #: For each paused probe, the remaining steps and the conditions found so far.
         self._paused_probes: dict[str, tuple[Iterator[Condition | None], list[Condition]]] = {}
-        #: The slow probes whose inputs have not changed since their last run started.
-        self._unchanged_probes: dict[str, Probe] = {}
+        #: The slow probes whose inputs have not changed since their last run started, with the Unix time of that start.
+        self._unchanged_probes: dict[str, tuple[Probe, int]] = {}
         #: The monotonic time from which each source of probes may run again. Slow probes are not listed.
         self._probe_due_s: dict[str, float] = {}
         #: The sources in `_probe_due_s` that nothing has triggered since their last run.
@@ -205,7 +205,7 @@ class AttentionFeed:
     def _on_commit(self, applied: AppliedCommit) -> None:
         self._sources.add_all(self._evaluator.affected_sources(applied))
         self._trigger_probes()
-        for source, probe in list(self._unchanged_probes.items()):
+        for source, (probe, _) in list(self._unchanged_probes.items()):
             if applied.authority_changed or applied.select_keys(*probe.inputs):
                 del self._unchanged_probes[source]
         if applied.select_keys(RETIREMENT):
@@ -341,10 +341,10 @@ class AttentionFeed:
         """
         probes = self._probes[source]
         if probes[0].inputs and source not in self._paused_probes:
-            if source in self._unchanged_probes:
+            if source in self._unchanged_probes and now_ms - self._unchanged_probes[source][1] < probes[0].max_age_ms:
                 self._schedule_probes(source)
                 return None
-            self._unchanged_probes[source] = probes[0]
+            self._unchanged_probes[source] = probes[0], now_ms
         steps, conditions = self._paused_probes.pop(source, (self._iter_probe_steps(probes, now_ms), []))
         try:
             for condition in steps:

@@ -53,20 +53,25 @@ class Probe(NamedTuple):
     leader_only: bool
     cadence: Cadence
     inputs: Sequence[Aspect]
+    max_age_ms: float
     run: RunProbe
 
 
 def probe(
-    *, leader_only: bool = False, cadence: Cadence = Cadence.REGULAR, inputs: Sequence[Aspect] = ()
+    *,
+    leader_only: bool = False,
+    cadence: Cadence = Cadence.REGULAR,
+    inputs: Sequence[Aspect] = (),
+    max_age_ms: float = math.inf,
 ) -> Callable[[RunProbe], Probe]:
     """Declares a probe, which must not block.
 
     A slow probe can yield None to pause. Its previous conditions remain in the queue until it has finished.
 
     A slow probe that reads only replicated state can list its `inputs`. It is then skipped until one of these aspects
-    or the domain tree has changed.
+    or the domain tree has changed. If its result also depends on the time, `max_age_ms` limits how long it is skipped.
     """
-    return lambda run: Probe(leader_only, cadence, inputs, run)
+    return lambda run: Probe(leader_only, cadence, inputs, max_age_ms, run)
 
 
 def quantize_extent(extent: float) -> float:

@@ -11,6 +11,7 @@ from controller.auth.roles import Role
 from controller.features.nodes.reads import take_node_snapshot
 from controller.features.policies.artifacts import assume_artifacts, select_artifacts
 from controller.features.policies.effects import Edits, PlanAccess, PolicyEffects
+from controller.features.policies.hidden_values import build_hidden_values_response
 from controller.features.policies.preview import build_node_preview
 from controller.features.policies.restarts import FindPayload
 from controller.features.policies.revisions import (
@@ -221,6 +222,13 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
                 ancestor for ancestor in ancestors if list_domain_policies(self._state, ancestor)
             )
         return reply
+
+    async def find_hidden_values(
+        self, request: policy_pb2.FindHiddenValuesRequest, caller: Caller
+    ) -> policy_pb2.FindHiddenValuesResponse:
+        """Returns the managed values that unmanaged declarations hide on the nodes that the caller may read."""
+        can_read = self._replica.authorizer.build_visibility_predicate(caller)
+        return await build_hidden_values_response(self._replica, request, can_read)
 
     async def explain_policy(
         self, request: policy_pb2.ExplainPolicyRequest, caller: Caller

@@ -53,6 +53,7 @@ NEXT_STEPS = {
     "enforced policy paused": NextStepLink("View rollout", "rollouts/{id}"),
     "secret restored": _REVISIONS,
     "zone patch obsolete": NextStepLink("View policy", "policies/{id}"),
+    "values hidden": NextStepLink("View policy", "policies/{id}"),
     "enrollment pending": NextStepLink("Review", "enrollments"),
     "TPM cleared": NextStepLink("View enrollments", "enrollments?show=all"),
     "TPM replaced": NextStepLink("Review", "enrollments"),
@@ -121,6 +122,7 @@ _GROUP_STEPS = {
     "enforced policy paused": _POLICIES,
     "secret restored": _POLICIES,
     "zone patch obsolete": _POLICIES,
+    "values hidden": _POLICIES,
     "writes not moved": _AUDIT,
 }
 

@@ -183,6 +183,7 @@ def test_every_attention_kind_has_a_location_and_a_working_action_link(stage: Sa
         "enforced policy paused": "policies/clocks",
         "secret restored": "policies/clocks",
         "zone patch obsolete": "policies/clocks",
+        "values hidden": "policies/clocks",
     }
     addresses = set()
     for kind in KINDS.values():
