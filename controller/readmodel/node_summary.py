@@ -13,6 +13,7 @@ The exception is drift, which checks measurements against value limits. `report_
 import hashlib
 import sys
 from collections.abc import Callable, Sequence
+from enum import IntEnum
 from functools import reduce
 from operator import attrgetter, itemgetter
 from typing import Annotated, Any, Final, NamedTuple
@@ -107,6 +108,15 @@ Labels = tuple[tuple[str, str], ...]
 BACKLOG: Final = "connectivity.sync_debt.backlog"
 
 _VERSION = FieldType.VERSION
+
+
+class UpdateOutcome(IntEnum):
+    """How a component's last update has ended, from best to worst."""
+
+    NO_FAILURE = 0
+    UNSUCCESSFUL = 1
+    #: The update has failed, and could not be rolled back.
+    STUCK = 2
 
 
 class NodeSummary(NamedTuple):
@@ -217,11 +227,9 @@ class NodeSummary(NamedTuple):
         Field("inventory.firmware_version", "firmware", compared_as=_VERSION, part=3),
         Field("inventory.hardware.model", "reported_model", part=4),
     ] = ("",) * 5
-    #: True if a component's last update failed and could not be rolled back.
-    update_stuck: bool = False
+    #: The worst `UpdateOutcome` among the components' last updates.
+    update_outcome: UInt8 = 0
     component_activity: ComponentActivity = ComponentActivity()
-    #: True if a component's last update did not succeed.
-    update_unsuccessful: bool = False
     #: True if the node has rejected a release and has not accepted one since.
     release_rejected: bool = False
     #: The next four fields mirror `TrustEvidence`.
@@ -535,8 +543,10 @@ def _derive_component_fields(bodies: Bodies) -> dict[str, Any]:
             fields["usual_update_s"] = estimate_update_s(actual)
             latest_states = {update.state for component in actual.components for update in component.updates[:1]}
             fields["component_activity"] = read_component_activity(actual)
-            fields["update_stuck"] = node_pb2.UPDATE_STATE_STUCK in latest_states
-            fields["update_unsuccessful"] = not latest_states.isdisjoint(UNSUCCESSFUL_STATES)
+            if node_pb2.UPDATE_STATE_STUCK in latest_states:
+                fields["update_outcome"] = UpdateOutcome.STUCK.value
+            elif not latest_states.isdisjoint(UNSUCCESSFUL_STATES):
+                fields["update_outcome"] = UpdateOutcome.UNSUCCESSFUL.value
             fields["release_rejected"] = any(
                 component.verification.HasField("rejected") for component in actual.components
             )

@@ -17,6 +17,7 @@ from controller.fleet.assignment.report import read_latest_report
 from controller.fleet.revisions.brakes import Brake, draft_brake, read_brake
 from controller.fleet.revisions.history import REVISION_ASPECTS, read_policy_history
 from controller.fleet.twin.node import find_node
+from controller.readmodel.node_summary import UpdateOutcome
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from controller.scheduling.sliced_scan import iter_in_slices
@@ -99,7 +100,8 @@ class BrakeReconciler(Reconciler[_ChangeId | str]):
         if (dirty_nodes := self.replica.nodes.list_dirty()) is None:
             return SETTLE_S
         columns = self.replica.nodes.columns
-        is_unwell = columns.column("update_unsuccessful") | (columns.column("health") == node_pb2.RUNTIME_HEALTH_FAILED)
+        has_failed_update = columns.column("update_outcome") != UpdateOutcome.NO_FAILURE
+        is_unwell = has_failed_update | (columns.column("health") == node_pb2.RUNTIME_HEALTH_FAILED)
         rows = (is_unwell & columns.in_domains(set(self._served_domains))).nonzero()[0]
         self.queue.add_all((*columns.subjects(rows), *dirty_nodes))
         return None

@@ -25,6 +25,7 @@ from controller.fleet.twin.drift import WEIGHTS
 from controller.fleet.twin.drift_onset import find_drift_onset, get_step_times_ms, limit_violations
 from controller.fleet.twin.measurements import NodeChange
 from controller.readmodel.column_types import NEVER
+from controller.readmodel.node_summary import UpdateOutcome
 from federation.events.aspects import DESIRED_STATE
 from souverix.formatting import format_exact_duration
 from souverix.v1 import attention_pb2, drift_pb2, node_pb2
@@ -164,7 +165,8 @@ UPDATE_FAILED = AttentionKind(
 @node_check(
     stages=OPERATING_STAGES,
     candidates=lambda fleet: (
-        fleet.column("update_stuck") | (fleet.column("update_unsuccessful") & _has_assigned_drift(fleet))
+        (fleet.column("update_outcome") == UpdateOutcome.STUCK)
+        | ((fleet.column("update_outcome") == UpdateOutcome.UNSUCCESSFUL) & _has_assigned_drift(fleet))
     ),
 )
 def check_failed_update(node: CheckedNode) -> Iterator[Condition]:
