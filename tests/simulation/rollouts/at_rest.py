@@ -56,9 +56,17 @@ class AtRest:
         rollouts.last_rest_ms, rollouts.has_recent_faults = rollouts.fleet.world.now_ms, False
 
     def unfinished(self) -> list[rollout_pb2.Rollout]:
-        """Returns the rollouts that are not complete, except those of aborted or expired jobs, which are final."""
+        """Returns the rollouts that are not complete, except those of aborted or expired jobs, which are final.
+
+        A job whose failed node has recovered is complete, but stays open until a user ends its pause.
+        """
         jobs, aborted = self._rollouts.users.jobs, rollout_pb2.ROLLOUT_STATE_ABORTED
-        return [e for e in self._unexpired if not (e.complete or (e.name in jobs and e.state == aborted))]
+        return [
+            status
+            for status in self._unexpired
+            if not (status.name in jobs and status.state == aborted)
+            if not status.complete or (status.name in jobs and status.state == rollout_pb2.ROLLOUT_STATE_PAUSED)
+        ]
 
     def deliverable(self, twin: Twin) -> list[str]:
         """Returns the components that the export declares for a node, and that the guard lets through."""
