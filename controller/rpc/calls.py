@@ -33,12 +33,13 @@ from controller.fleet.enrollment.tokens import redact_tokens
 from controller.pki.restore_proof import is_restore_proof
 from controller.replica.replica import Replica
 from controller.rpc.current_reads import READ_MODE_METADATA, ReadFreshnessChecker, report_index_lag
-from controller.rpc.request_fields import check_times, names_to_ids, reject_unknown_fields
+from controller.rpc.request_fields import check_times, reject_unknown_fields
 from controller.scheduling.time_slices import RPC_COUNTER
 from controller.scheduling.token_bucket import TokenBucket
 from controller.telemetry.calls import CallTelemetry
 from federation.errors import FederationError
 from souverix.formats.bundle.errors import InvalidBundle
+from souverix.id_fields import names_to_ids
 from souverix.telemetry.context import current, extract_trace_context
 from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
 from souverix.trust.identity import Kind
@@ -182,7 +183,7 @@ def _defer_parse_errors(deserialize: Callable[[bytes], Any]) -> Callable[[bytes]
     return parse
 
 
-def _validate_request(request: Any) -> None:
+def validate_request(request: Any) -> None:
     """Rejects unparsable requests, unknown fields and invalid times, and converts resource names to plain IDs."""
     if isinstance(request, _MalformedRequest):
         raise _build_malformed_request_error()
@@ -404,10 +405,10 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
             with identity_scope():
                 try:
                     if method == PRESENT_GRANT:
-                        _validate_request(request)
+                        validate_request(request)
                         return await handler(request, context)
                     identity = self._authenticate(context)
-                    _validate_request(request)
+                    validate_request(request)
                     permission = PermissionCheck(self._authorizer, method, request, context)
                     permission.enforce()
                     if self._reads is not None:
@@ -428,7 +429,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
             with identity_scope():
                 try:
                     async with self._track(self._authenticate(context)):
-                        _validate_request(request)
+                        validate_request(request)
                         permission = PermissionCheck(self._authorizer, method, request, context)
                         permission.enforce()
                         if self._reads is None:

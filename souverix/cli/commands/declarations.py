@@ -23,6 +23,7 @@ from souverix.cli.commands.trust.attestation import POLICIES as ATTESTATION_POLI
 from souverix.cli.documents import STDIN, BadField, Location, iter_documents, parse_into, prefix_errors, read_text
 from souverix.cli.resources import COMPUTED_FIELD, Resource
 from souverix.client.errors import BadInput, ClientError
+from souverix.id_fields import names_to_ids
 from souverix.manual_changes import OWNER_LABEL
 
 #: The resource kinds that files can declare, keyed by top-level document key, in dependency order. Role bindings come
@@ -220,8 +221,7 @@ def parse_declaration(document: Mapping[str, Any], location: Location) -> Declar
     field_mask = FieldMask(paths=[path for path in paths if path.partition(".")[0] in _declarable_fields(kind)])
     if kind is DOMAINS:
         field_mask.paths.extend(iter_controller_paths(content, resource))
-        if resource.spec.parent:  # The API also accepts the full name, but stores the ID.
-            resource.spec.parent = resource.spec.parent.removeprefix("domains/")
+    names_to_ids(resource)
     return Declaration(kind, resource, field_mask, location)
 
 

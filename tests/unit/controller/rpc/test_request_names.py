@@ -1,6 +1,6 @@
 """Tests that references accept either an ID or a full resource name."""
 
-from controller.rpc.request_fields import names_to_ids
+from souverix.id_fields import names_to_ids
 from souverix.v1 import command_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.unit.controller.harness import Controller
 
