@@ -10,8 +10,9 @@ from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
 from controller.features.nodes.reads import take_node_snapshot
 from controller.features.policies.artifacts import assume_artifacts, select_artifacts
-from controller.features.policies.effects import Edits, PlanAccess, PolicyEffects
+from controller.features.policies.effects import PlanAccess, PlanInputs, PolicyEffects
 from controller.features.policies.hidden_values import build_hidden_values_response
+from controller.features.policies.policy_sets import PolicySet
 from controller.features.policies.preview import build_node_preview
 from controller.features.policies.restarts import FindPayload
 from controller.features.policies.revisions import (
@@ -42,7 +43,6 @@ from controller.features.rollouts.plan import (
 from controller.features.rollouts.waves import check_strategy_filters
 from controller.features.supply.verifier import ArtifactVerifier
 from controller.fleet.assignment.partial_changes import measure_change
-from controller.fleet.assignment.record import owner_domain
 from controller.fleet.desired.effective import PolicyAtRevision, list_domain_policies, select_node_policies
 from controller.fleet.gate.changes import Change, ChangeKind
 from controller.fleet.resource import POLICY
@@ -54,7 +54,6 @@ from controller.fleet.revisions.history import (
 )
 from controller.fleet.revisions.revision import Revision
 from controller.fleet.state_view import StateView, is_retired
-from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_policy_spec, parse_resource_id
 from controller.readmodel.filter import compile_filter
@@ -273,7 +272,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         self, request: policy_pb2.PreviewPolicyRequest, caller: Caller
     ) -> policy_pb2.PreviewPolicyResponse:
         """Previews the effects of editing or deleting a policy. Raises `AccessDenied`, `InvalidWrite`, `NotFound`."""
-        state, nodes = self._state, self._replica.nodes
+        state = self._state
         domain, subject = self.kind.parse_name(request.name)
         check_enums(request)
         check_selections(request)
@@ -281,14 +280,31 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         check_domain(state, domain)
         preceding = self._preceding_edits(request, domain)
         artifacts = select_artifacts(state, domain, request.artifacts)
-        owners = {domain, *map(owner_domain, preceding), *(owner for owner, _ in artifacts)}
-        access = self._authorize_plan(request, caller, owners)
+        owners = {domain, *preceding.domains, *(owner for owner, _ in artifacts)}
+        access = self.authorize_plan(method_for_request(request), caller, owners)
         supply_view = await assume_artifacts(state, self._get_verifier(), artifacts) if artifacts else state
+        edit = PolicyAtRevision(domain, subject.partition("/")[2], request.spec) if request.HasField("spec") else None
+        inputs = PlanInputs(state, supply_view)
+        return await self.plan_edit(request.name, edit, preceding, access, inputs, is_thorough=request.thorough)
+
+    async def plan_edit(
+        self,
+        name: str,
+        edited_policy: PolicyAtRevision | None,
+        preceding: PolicySet,
+        access: PlanAccess,
+        inputs: PlanInputs,
+        *,
+        is_thorough: bool,
+    ) -> policy_pb2.PreviewPolicyResponse:
+        """Previews a valid edit of the policy `name`. See `PolicyEffects` for the arguments. Raises `AccessDenied`."""
+        state, nodes = self._state, self._replica.nodes
+        domain, subject = self.kind.parse_name(name)
         await nodes.catch_up()
         freshness, subtree = get_current_freshness(self._replica), state.authority.list_subtree(domain)
         history = read_policy_history(state, domain, subject.partition("/")[2])
         stored_spec = history.spec or policy_pb2.PolicySpec()
-        edited_policy = PolicyAtRevision(domain, history.policy, request.spec) if request.HasField("spec") else None
+        new_spec = edited_policy.spec if edited_policy else policy_pb2.PolicySpec()
 
         candidates = CandidateNodes(state, nodes, history, edited_policy)
         effects = PolicyEffects(
@@ -299,18 +315,18 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             preceding=preceding,
             candidates=candidates,
             access=access,
-            supply_view=supply_view,
+            inputs=inputs,
         )
-        await effects.examine(nodes.columns, self._find_payload, is_thorough=request.thorough)
+        await effects.examine(nodes.columns, self._find_payload, is_thorough=is_thorough)
         reply = effects.build_response()
-        reply.warnings.extend(order_warnings(request.spec))
-        reply.warnings.extend(secret_warnings(history, request.spec))
+        reply.warnings.extend(order_warnings(new_spec))
+        reply.warnings.extend(secret_warnings(history, new_spec))
 
         spec = edited_policy.spec if edited_policy else stored_spec  # A deletion rolls out under the last strategy.
         snapshot = take_node_snapshot(self._replica, freshness, subtree)
         rows = effects.updated_rows()
         if spec.HasField("strategy"):
-            change = Change(ChangeKind.STEP, tuple(sorted(spec.components)) or None, source=request.name)
+            change = Change(ChangeKind.STEP, tuple(sorted(spec.components)) or None, source=name)
             partial_rows = effects.partial_rows()
             plan, blockers = plan_rollout(state, nodes.groups, snapshot, change, spec.strategy, rows, partial_rows)
             reply.plan.CopyFrom(plan)
@@ -321,16 +337,12 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             is_observed = nodes.columns.in_domains(list_observed_domains(state, domain), rows)
             reply.unstaged_update_count = int((~is_observed).sum())
             reply.warnings.extend(removal_warnings(history))
-        reply.warnings.extend(
-            group_warnings(state, nodes.groups, snapshot, request.name, rows, set(spec.components) or None)
-        )
+        reply.warnings.extend(group_warnings(state, nodes.groups, snapshot, name, rows, set(spec.components) or None))
         reply.warnings.extend(soak_warnings(state, snapshot, {*spec.components, *stored_spec.components}, rows))
         reply.warnings.extend(filter(None, [describe_observe_only(state, domain)]))
         reply.blockers.extend(iter_revision_blockers(state, history, edited_policy.spec if edited_policy else None))
         if (review := self._replica.release_review) is not None:
-            if rejections := await severity_rejections(
-                review, SupplyPolicyEvaluator(supply_view, 0), domain, stored_spec, spec
-            ):
+            if rejections := await severity_rejections(review, inputs.supply_policy, domain, stored_spec, spec):
                 reply.blockers.extend(rejections)
             else:
                 reply.warnings.extend(await downstream_severity_warnings(review, domain, effects.releases))
@@ -376,26 +388,26 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         history = read_policy_history(self._state, domain, subject.partition("/")[2])
         return bool(self._list_inherited(caller, history))
 
-    def _preceding_edits(self, request: policy_pb2.PreviewPolicyRequest, domain: str) -> Edits:
+    def _preceding_edits(self, request: policy_pb2.PreviewPolicyRequest, domain: str) -> PolicySet:
         """Returns the preceding edits that can affect nodes in the subtree of `domain`. Raises `InvalidWrite`."""
-        tree, edits = self._state.authority, dict[str, PolicyAtRevision | None]()
+        tree, edits = self._state.authority, PolicySet()
         for edit in request.preceding:
             owner, subject = self.kind.parse_name(edit.name)
             if not (tree.is_within(domain, owner) or tree.is_within(owner, domain)):
                 continue
             check_policy_spec(edit.spec)
             policy = PolicyAtRevision(owner, subject.partition("/")[2], edit.spec)
-            if policy.name in edits or policy.name == request.name:
+            if policy.name in edits.by_name or policy.name == request.name:
                 raise InvalidField("preceding", f"contains a duplicate edit of {policy.name}")
-            if len(edits) == MAX_ASSUMED_POLICIES:
+            if len(edits.by_name) == MAX_ASSUMED_POLICIES:
                 raise InvalidField("preceding", f"has more than {MAX_ASSUMED_POLICIES} related edits")
-            edits[policy.name] = policy if edit.HasField("spec") else None
+            edits.put(policy.name, policy if edit.HasField("spec") else None)
         return edits
 
-    def _authorize_plan(self, request: Any, caller: Caller, domains: set[str]) -> PlanAccess:
+    def authorize_plan(self, method: str, caller: Caller, domains: set[str]) -> PlanAccess:
         """Returns the caller's permissions for a plan. Raises `AccessDenied` unless all `domains` are readable."""
         authorizer = self._replica.authorizer
-        require_viewer = partial(authorizer.require, Role.VIEWER, method_for_request(request), caller)
+        require_viewer = partial(authorizer.require, Role.VIEWER, method, caller)
         for domain in sorted(domains):
             require_viewer(domain)
         may_write = all(authorizer.allows(Role.DOMAIN_ADMIN, caller, domain) for domain in domains)

@@ -7,12 +7,14 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
+from dataclasses import replace
 from functools import cache, partial
 from typing import Final, NamedTuple
 
 import numpy as np
 
-from controller.features.policies.preview import with_policy
+from controller.features.policies.policy_sets import PolicySet
+from controller.features.policies.preview import order_policies
 from controller.features.policies.restarts import FindPayload, RestartPlan
 from controller.features.policies.risks import NodeUpdate
 from controller.features.policies.sampling import MAX_EXAMPLE_NODES, CandidateNodes
@@ -58,8 +60,26 @@ MAX_COUNTED: Final = 20_000
 MAX_EFFECTS: Final = 100
 MAX_WARNINGS: Final = 20
 
-#: Edited policies by resource name. A value of None means that the policy is deleted.
-Edits = Mapping[str, PolicyAtRevision | None]
+
+class PlanInputs:
+    """Caches the policies and artifacts that several plans read. Artifacts are read from `supply_view`."""
+
+    def __init__(self, state: FederationState, supply_view: StateView) -> None:
+        self.supply_policy = SupplyPolicyEvaluator(supply_view, 0)
+        #: Returns the assignments of a domain's nodes.
+        self.assignments = cache(partial(Assignments, state, supply_policy=self.supply_policy))
+        self._policies: dict[Hashable, PolicySet] = {}
+
+    def get_policies(self, domain: str, pins: Mapping[str, str]) -> PolicySet:
+        """Returns the policies that a domain declares or inherits, at their revisions in `pins` or the current ones."""
+        key, assignments = (domain, *pins.items()), self.assignments(domain)
+        if key not in self._policies:
+            revisions = (
+                (history, assignments.revision(name, pins[name]) if name in pins else history.current)
+                for name, history in assignments.histories.items()
+            )
+            self._policies[key] = PolicySet(get_policies_at_revisions(revisions))
+        return self._policies[key]
 
 
 class PlanAccess(NamedTuple):
@@ -83,8 +103,7 @@ class _Effect(NamedTuple):
 class PolicyEffects:
     """The effects of replacing the policy `name` with `edited_policy`, or of deleting it if `edited_policy` is None.
 
-    The `preceding` edits are assumed to have reached all nodes. Artifacts are read from `supply_view`. `change` is what
-    the edit's rollout must test.
+    The `preceding` edits are assumed to have reached all nodes. `change` is what the edit's rollout must test.
     """
 
     def __init__(
@@ -94,16 +113,14 @@ class PolicyEffects:
         edited_policy: PolicyAtRevision | None,
         *,
         change: Change,
-        preceding: Edits,
+        preceding: PolicySet,
         candidates: CandidateNodes,
         access: PlanAccess,
-        supply_view: StateView,
+        inputs: PlanInputs,
     ) -> None:
         self._state, self._name, self._candidates, self._access = state, name, candidates, access
-        self._preceding, self._edits = preceding, {**preceding, name: edited_policy}
+        self._preceding, self._edited_policy, self._inputs = preceding, edited_policy, inputs
         self._is_staged = edited_policy is not None and edited_policy.spec.HasField("strategy")
-        self._policies: dict[Hashable, list[PolicyAtRevision]] = {}
-        self._assignments = cache(partial(Assignments, state, supply_policy=SupplyPolicyEvaluator(supply_view, 0)))
         self._unexamined_count, self._changed_count = len(candidates.rows), 0
         self._effects: Counter[_Effect] = Counter()
         self._warnings: Counter[str] = Counter()
@@ -118,9 +135,9 @@ class PolicyEffects:
 
     async def examine(self, columns: NodeColumns, find_payload: FindPayload, *, is_thorough: bool) -> None:
         """Evaluates one node from each group of equivalent nodes, until a limit is reached. Raises `AccessDenied`."""
-        edited_policies = [policy for policy in self._edits.values() if policy]
+        edit = PolicySet(filter(None, [self._edited_policy]))
         max_samples = MAX_THOROUGH_SAMPLES if is_thorough else MAX_SAMPLES
-        groups = await self._candidates.sample_groups(edited_policies, max_samples)
+        groups = await self._candidates.sample_groups([self._preceding, edit], max_samples)
         owner, deadline_s = self._name.split("/")[1], time.monotonic() + MAX_READING_S
         observed_domains = list_observed_domains(self._state, owner)
         restarts = RestartPlan(self._state, columns, max_samples, observed_domains)
@@ -129,7 +146,7 @@ class PolicyEffects:
             [subject] = columns.subjects(rows[:1])
             node = find_node(self._state, subject)
             if node is not None and self._state.authority.is_within(node.placement.domain, owner):
-                assigned_node = self._assignments(node.placement.domain).read_node(subject)
+                assigned_node = self._inputs.assignments(node.placement.domain).read_node(subject)
                 self._add_node_group(assigned_node, columns, rows, restarts)
             if len(self._effects) > MAX_COUNTED or time.monotonic() >= deadline_s:
                 break
@@ -196,7 +213,7 @@ class PolicyEffects:
             _Effect(path.removeprefix("."), before, after)
             for path, before, after in changes_between("", old_target.desired, new_target.desired)
         ]
-        update = NodeUpdate(node, before, after, self._access.can_read)
+        update = NodeUpdate(node, before, after, self._access.can_read, held=self._find_invalid_components(node, after))
         effects = dict.fromkeys((*changes, *_find_overridden_values(self._name, new_target)), len(rows))
 
         self._unexamined_count -= len(rows)
@@ -215,6 +232,15 @@ class PolicyEffects:
             self._not_updated.append(rows)
         elif self._gets_part_of_change(node, new_target):
             self._partial.append(rows)
+
+    def _find_invalid_components(self, node: AssignedNode, after: EffectiveState) -> Mapping[str, str]:
+        """Returns the components that invalid merges would still hold. An accepted edit ends its own policy's hold."""
+        stored_policies = (
+            policy
+            for policy in after.policies
+            if policy.name != self._name and policy.name not in self._preceding.by_name
+        )
+        return node.find_invalid_components(replace(after, policies=tuple(stored_policies)))
 
     def _gets_part_of_change(self, node: AssignedNode, new_target: EffectiveState) -> bool:
         """Returns whether a node lacks a changed component, or another source hides a value that the edit changes."""
@@ -238,32 +264,18 @@ class PolicyEffects:
         current_state = node.effective if pinned else node.desired
         pins = {name: node.pinned_revision(name) for name in pinned}
 
-        def merge(edits: Edits) -> EffectiveState:
-            policies = node.declaration.select(self._policies_with(node.assignments, pins, edits))
-            merged_state = node.declaration.merge(policies)
+        def merge(policies: Iterable[PolicyAtRevision]) -> EffectiveState:
+            inherited = (policy for policy in policies if self._state.authority.is_within(node.domain, policy.domain))
+            merged_state = node.declaration.merge(order_policies(self._state, inherited))
             self._authorize_exposed_values(current_state, merged_state)
             return merged_state
 
-        return merge(self._preceding) if self._preceding else current_state, merge(self._edits)
-
-    def _policies_with(self, assignments: Assignments, pins: Mapping[str, str], edits: Edits) -> list[PolicyAtRevision]:
-        """Returns the policies that a domain declares or inherits.
-
-        A policy is taken from `edits` if it is edited, from `pins` if it is pinned, and otherwise at its current
-        revision.
-        """
-        key = assignments.domain, tuple(pins.items()), tuple(edits)
-        if key not in self._policies:
-            policies = get_policies_at_revisions(
-                (history, assignments.revision(name, pins[name]) if name in pins else history.current)
-                for name, history in assignments.histories.items()
-                if name not in edits
-            )
-            for policy in edits.values():
-                if policy and self._state.authority.is_within(assignments.domain, policy.domain):
-                    policies = with_policy(self._state, policies, policy)
-            self._policies[key] = policies
-        return self._policies[key]
+        stored_policies = self._inputs.get_policies(node.domain, pins).select(node.declaration)
+        before = [policy for policy in stored_policies if policy.name not in self._preceding.by_name]
+        before += self._preceding.select(node.declaration)
+        after = [policy for policy in before if policy.name != self._name]
+        after += node.declaration.select([self._edited_policy] if self._edited_policy else [])
+        return merge(before) if self._preceding.by_name else current_state, merge(after)
 
     def _authorize_exposed_values(self, current_state: EffectiveState, previewed_state: EffectiveState) -> None:
         """Raises `AccessDenied` if `previewed_state` reveals policies or values that the caller could not read

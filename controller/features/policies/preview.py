@@ -1,6 +1,6 @@
 """Computes the input values for a node's templates under hypothetical edits, without writing anything."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from controller.fleet.assignment.resolution import resolve_node_release
 from controller.fleet.assumed_state import AssumedState
@@ -20,14 +20,9 @@ from federation.state.state import FederationState
 from souverix.v1 import node_pb2, policy_pb2, supply_chain_pb2
 
 
-def with_policy(
-    state: FederationState, policies: Sequence[PolicyAtRevision], edited_policy: PolicyAtRevision
-) -> list[PolicyAtRevision]:
-    """Returns `policies` with `edited_policy` added or replaced, in the order that `get_policies_on_path` uses."""
-    other_policies = (policy for policy in policies if policy.name != edited_policy.name)
-    return sort_by_precedence(
-        sorted([*other_policies, edited_policy], key=lambda policy: len(state.authority.get_path(policy.domain) or ()))
-    )
+def order_policies(state: FederationState, policies: Iterable[PolicyAtRevision]) -> list[PolicyAtRevision]:
+    """Returns the policies of one path in the order that `get_policies_on_path` uses."""
+    return sort_by_precedence(sorted(policies, key=lambda policy: len(state.authority.get_path(policy.domain) or ())))
 
 
 def build_node_preview(
@@ -46,9 +41,8 @@ def build_node_preview(
         state_view.assume(Key(domain, subject, NODE_SPEC), request.spec)
     if request.HasField("desired_state"):
         state_view.assume(Key(domain, subject, DESIRED_STATE), request.desired_state)
-    path_policies = get_policies_on_path(state, domain)
-    for policy in policies:
-        path_policies = with_policy(state, path_policies, policy)
+    by_name = {policy.name: policy for policy in (*get_policies_on_path(state, domain), *policies)}
+    path_policies = order_policies(state, by_name.values())
     supply_policy = SupplyPolicyEvaluator(state_view, 0)
     effective = effective_state(state_view, domain, subject, path_policies)
     reply = policy_pb2.PreviewNodeResponse(

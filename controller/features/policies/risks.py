@@ -1,6 +1,6 @@
 """Finds the risks of applying a policy edit to one node. Warnings include configuration keys, but never values."""
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 
 from google.protobuf.struct_pb2 import Struct
 
@@ -26,7 +26,8 @@ class NodeUpdate:
 
     `can_read` returns whether the caller may read a domain. If the update also changes the artifacts, the node's own
     supply policy has the new ones, and `previous_supply_policy` has those that `before` was delivered with.
-    `redelivered` names the components that are delivered even if their spec does not change, as in a retry.
+    `redelivered` names the components that are delivered even if their spec does not change, as in a retry. `held` has
+    the reason for each further component that is not delivered at all.
     """
 
     def __init__(
@@ -37,6 +38,7 @@ class NodeUpdate:
         can_read: Callable[[str], bool],
         previous_supply_policy: SupplyPolicyEvaluator | None = None,
         redelivered: Collection[str] = (),
+        held: Mapping[str, str] | None = None,
     ) -> None:
         self._node, self._can_read, self._supply_policy = node, can_read, node.assignments.supply_policy
         self._previous_state = before
@@ -48,7 +50,8 @@ class NodeUpdate:
             node.domain,
             node.unexplained_components,
         )
-        self._after = render(after, node.report.actual, self._supply_policy, node.domain, node.unexplained_components)
+        rendered = render(after, node.report.actual, self._supply_policy, node.domain, node.unexplained_components)
+        self._after = rendered.withhold(held or {})
         self._changed_names = sorted(
             name
             for name, spec in self._after.components.items()

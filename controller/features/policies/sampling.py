@@ -6,11 +6,11 @@ A plan reads one node from each group of equivalent nodes, up to a limit.
 
 import asyncio
 from collections.abc import Callable, Collection, Hashable
-from itertools import chain
 from typing import Any, Final
 
 import numpy as np
 
+from controller.features.policies.policy_sets import PolicySet
 from controller.features.rollouts.nodes import parse_policy_status
 from controller.features.rollouts.waves import Rows
 from controller.fleet.desired.effective import PolicyAtRevision
@@ -49,21 +49,22 @@ class NodeSampler:
         installed_values = self._columns.values["installed"].values
         return {item.component for code in codes for item in installed_values[code]}
 
-    async def sample_groups(self, edited_policies: Collection[PolicyAtRevision], limit: int) -> list[Rows]:
-        """Returns at most `limit` groups of nodes that are equivalent under the stored policies and `edited_policies`.
+    async def sample_groups(self, edits: Collection[PolicySet], limit: int) -> list[Rows]:
+        """Returns at most `limit` groups of nodes that are equivalent under the stored policies and `edits`.
 
         The result starts with one group for each combination of installed versions, so that the plan detects a
         downgrade even if it affects only a few nodes. The remaining groups follow, largest first.
         """
         inputs = self._columns.column("inputs", self.rows)
         installed_codes = self._columns.column("installed", self.rows)
-        tags = {tag for policy in edited_policies for tag in policy.spec.tags}
-        tags.update(chain.from_iterable(map(self._nodes.domain_inputs.selector_tags, self._domains)))
-        owners = {policy.domain for policy in edited_policies}
+        tag_sets = [*(edit.tags for edit in edits), *map(self._nodes.domain_inputs.selector_tags, self._domains)]
+        tags = set[str]().union(*tag_sets)
+        owners = set[str]().union(*(edit.domains for edit in edits))
         contexts = {domain: self._get_domain_key(domain, owners) for domain in self._domains}
 
         hashes = inputs.view(np.uint64)[::2] * _HASH_MULTIPLIER
-        for codes in (self._classify("domain", contexts.get), self._classify("tags", frozenset(tags).intersection)):
+        selector = self._classify("tags", lambda node_tags: frozenset(tags.intersection(node_tags)))
+        for codes in (self._classify("domain", contexts.get), selector):
             hashes = (hashes + codes) * _HASH_MULTIPLIER
         needs_own_group = (inputs == UNCACHEABLE) | self._is_outdated[self.rows]
         hashes[needs_own_group] = self.rows[needs_own_group]
@@ -90,9 +91,12 @@ class NodeSampler:
         """Returns a group number for each candidate node. Nodes are in the same group if `key` returns equal results
         for their `column` values.
         """
-        keys = map(key, self._columns.values[column].values)
-        by_code = np.fromiter(map(Interner[Hashable](None).code, keys), np.uint64)
-        return by_code.take(self._columns.column(column, self.rows))
+        values, codes = self._columns.values[column].values, self._columns.column(column, self.rows)
+        used_codes = np.flatnonzero(np.bincount(codes))
+        keys = (key(values[code]) for code in used_codes.tolist())
+        by_code = np.zeros(len(values), np.uint64)
+        by_code[used_codes] = np.fromiter(map(Interner[Hashable](None).code, keys), np.uint64)
+        return by_code.take(codes)
 
 
 class CandidateNodes(NodeSampler):

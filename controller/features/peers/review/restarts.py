@@ -9,6 +9,7 @@ from typing import Final
 
 from controller.features.peers.review.actions import predict_action_restarts
 from controller.features.policies.effects import MAX_READING_S, MAX_THOROUGH_SAMPLES, MAX_WARNINGS
+from controller.features.policies.policy_sets import PolicySet
 from controller.features.policies.restarts import FindPayload, RestartPlan
 from controller.features.policies.risks import NodeUpdate
 from controller.features.policies.sampling import NodeSampler
@@ -74,7 +75,7 @@ async def _predict_updates(
     revisions = get_policies_at_revisions(
         (history, revision) for history in histories for revision in history.revisions
     )
-    groups = await sampler.sample_groups(revisions, MAX_THOROUGH_SAMPLES)
+    groups = await sampler.sample_groups([PolicySet(revisions)], MAX_THOROUGH_SAMPLES)
 
     unblocks_rollouts = any(resource.collection in _GATE_COLLECTIONS for resource in changed)
     names = {policy.name for policy in policies}
