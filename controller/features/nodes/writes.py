@@ -9,13 +9,16 @@ from controller.fleet.assignment.backlog_holds import AWAITS_BACKLOG, is_node_he
 from controller.fleet.assignment.membership import move_assigned_node
 from controller.fleet.assignment.record import find_step_in_progress, read_assignment
 from controller.fleet.drift_waivers import check_waiver, with_waiver, without_waiver
+from controller.fleet.enrollment.enrollments import has_enrolled
 from controller.fleet.gauges.outbox import publish_reports
+from controller.fleet.lifecycle.stages import LifecycleStage, get_lifecycle_stage
 from controller.fleet.state_view import StateView, committed_state, timestamp
 from controller.fleet.twin.connectivity import get_reported_until_ms
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.field_masks import apply_update_mask, split_update_mask
 from controller.fleet.twin.fields import check_desired_state, parse_resource_id
+from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.last_known import fill_drift_gauge_time
 from controller.fleet.twin.node import LocatedNode, compute_node_etag, fill_node, find_node
 from controller.replica.node_rules import (
@@ -33,7 +36,7 @@ from controller.rpc.restricted_data import redact_restricted_data
 from controller.rpc.services import ServicePart
 from controller.rpc.writes import generate_id, write
 from federation.errors import InvalidField, InvalidWrite, WrongState
-from federation.events.aspects import DESIRED_STATE, DRIFT_WAIVER, EXISTENCE, NODE_SPEC
+from federation.events.aspects import DESIRED_STATE, DRIFT_WAIVER, EXISTENCE, LIFECYCLE, NODE_SPEC
 from federation.limits.nodes import check_node_spec
 from federation.limits.values import check_id, check_text
 from federation.writes.placement import common_ancestor
@@ -77,6 +80,8 @@ class NodeWrites(ServicePart):
         check_text(request.reason, "reason")
 
         def decide(context: WriteContext, location: LocatedNode) -> None:
+            if context.author and context.author.is_apply:
+                _check_may_prune(context.proposal, location, get_current_freshness(self._replica))
             now = timestamp(context.proposal.wall_ms)
             tombstone = records_pb2.Existence(exists=False, reason=request.reason, time=now)
             context.write(location.placement.domain, location.subject, EXISTENCE, tombstone)
@@ -287,6 +292,25 @@ async def write_node(replica: Replica, change: NodeWrite, caller: Caller, *, wit
             NodeWaits(state_view, freshness, None, is_visible).fill(reply.node, drift)
 
     return await write(replica, change.request, caller, change.domain, change.subject, change.decide, fill_reply)
+
+
+def _check_may_prune(state_view: StateView, location: LocatedNode, freshness: Freshness) -> None:
+    """Raises `WrongState` if a machine may still use a node's ID, which a deletion would invalidate forever."""
+    domain, subject = location.placement.domain, location.subject
+    if get_lifecycle_stage(LIFECYCLE.read(state_view, domain, subject)) is LifecycleStage.RETIRED:
+        return
+    if has_enrolled(state_view, domain, subject):
+        problem = "is enrolled"
+    elif freshness.is_reachable(domain) is False:
+        problem = f"may have enrolled while domain {domain} is disconnected"
+    else:
+        return
+    raise WrongState(
+        f"{subject} {problem}, so it needs decommissioning and is never pruned",
+        subject=subject,
+        next_step="declare the node in the files again, or run "
+        f"`souverixctl set lifecycle {subject.partition('/')[2]} start-decommission`",
+    )
 
 
 def _check_hold_follows(state_view: StateView, location: LocatedNode, target_domain: str) -> None:
