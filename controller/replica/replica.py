@@ -102,6 +102,9 @@ class Replica:
     If `known_invalidations` is given, the replica discards its local read model and replays the log from the start.
     """
 
+    #: True for a `DryRunReplica`, whose responses nobody reads.
+    is_dry_run = False
+
     def __init__(
         self,
         config: ControllerConfig,

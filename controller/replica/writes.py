@@ -6,7 +6,7 @@ it.
 
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
@@ -103,6 +103,10 @@ class WriteContext(NamedTuple):
     author: Author | None = None
     #: Checks the events since a savepoint for version skew. Like `check_rules`, it lets items fail individually.
     check_skew: Callable[[Savepoint], object] = lambda _: None
+    #: True in a dry run that stands in for another replica, which is assumed to be connected to its parent.
+    assumes_link_up: bool = False
+    #: In a dry run, the results that admission checks may reuse from earlier requests.
+    memoized_checks: dict[Hashable, Any] | None = None
 
     def write[B](
         self, domain: str, subject: str, aspect: Aspect[B], body: B, *, decides: Collection[Path] = ()
@@ -233,9 +237,7 @@ class Writer:
         journal = self._journal()
         with self._telemetry.span("write.commit") as span:
             commit_result = await journal.submit(
-                lambda proposal: self._decide_traced(span.context, call, journal, proposal),
-                span.context,
-                is_from_client=True,
+                lambda proposal: self._decide_traced(span.context, call, proposal), span.context, is_from_client=True
             )
         decision = commit_result.value
         if decision.forward_to:
@@ -286,12 +288,12 @@ class Writer:
                 if write is not None:
                     yield stream.domain, write
 
-    def _decide_traced(self, traceparent: str, call: WriteCall, journal: Journal, proposal: Proposal) -> _Decision:
+    def _decide_traced(self, traceparent: str, call: WriteCall, proposal: Proposal) -> _Decision:
         """Runs `_decide` within the write's trace, because the journal task has no trace context."""
         if not traceparent:
-            return self._decide(call, journal, proposal)
+            return self._decide(call, proposal)
         with self._telemetry.span("write.decide", parent=traceparent):
-            return self._decide(call, journal, proposal)
+            return self._decide(call, proposal)
 
     async def _forward_and_wait(self, call: WriteCall, master_of_record: str) -> bytes:
         """Forwards the write and returns the response.
@@ -348,7 +350,7 @@ class Writer:
                 domain=call.domain,
             )
 
-    def _decide(self, call: WriteCall, journal: Journal, proposal: Proposal) -> _Decision:
+    def _decide(self, call: WriteCall, proposal: Proposal) -> _Decision:
         """Authorizes, deduplicates and routes a write. If it runs locally, adds its events to `proposal`."""
         self._check_forwarder(call)
         if self._authorizer is not None:
@@ -360,7 +362,7 @@ class Writer:
             return _Decision(repeated=True)
         unconfirmed = False
         if call.needs_authority:
-            decision = self._route(call, journal)
+            decision = self._route(call, proposal.identity.controller)
             if decision.route is WriteRoute.FORWARD:
                 if not call.validate_only:
                     record = call.caller.audit_record(call.method, call.request, resource=call.resource)
@@ -413,11 +415,10 @@ class Writer:
             is_unchanged=unchanged,
         )
 
-    def _route(self, call: WriteCall, journal: Journal) -> WriteDecision:
+    def _route(self, call: WriteCall, controller: str) -> WriteDecision:
         """Decides whether to execute the write locally or forward it to the master-of-record."""
         authority_table = self._state.authority
         record = authority_table.records.get(call.domain)
-        controller = journal.identity.controller
         master_of_record = record.master_of_record if record is not None else ""
         link_up = master_of_record not in ("", controller, *call.unreachable_masters) and self._forwarder.link_up(
             master_of_record

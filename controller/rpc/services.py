@@ -6,8 +6,9 @@ found by name: `GetGraph` is handled by the `get_graph` method of one of the ser
 
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from copy import copy
 from functools import partial
-from typing import Any
+from typing import Any, Self
 
 import grpc
 from google.protobuf import message_factory
@@ -34,6 +35,12 @@ class ServicePart:
         self._replica = replica
         self._state = replica.state
         self._own_domain = replica.config.controller.domain
+
+    def with_replica(self, replica: Replica) -> Self:
+        """Returns a copy of this part that reads and writes through another replica."""
+        part = copy(self)
+        ServicePart.__init__(part, replica)
+        return part
 
     def handler(self, method: str) -> Handler | None:
         """Returns the handler of a method, such as "GetGraph", or None if this part does not handle it."""
@@ -71,6 +78,11 @@ class Services:
     def names(self) -> list[str]:
         """The full names of the services."""
         return list(dict.fromkeys(name.split("/")[1] for name in self._methods))
+
+    def bind(self, name: str, replica: Replica) -> Callable[[Any, Caller], Awaitable[Message]]:
+        """Returns the handler of a unary method, given its full name, with another replica in place of this one."""
+        handler: Any = self._methods[name][1]
+        return partial(handler.__func__, handler.__self__.with_replica(replica))
 
     def find_write_handler(self, name: str) -> tuple[type[Message], Callable[..., Awaitable[Message]]] | None:
         """Returns the request type and handler of a forwardable write method, or None for any other method.

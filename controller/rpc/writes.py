@@ -67,13 +67,15 @@ async def write(
 
     def decide_and_preview(context: WriteContext) -> None:
         nonlocal previewed
-        context = context._replace(is_autonomy_restricted=is_autonomy_restricted(replica))
-        check_rules = AdmissionChecker(replica, caller, request, context.proposal, reviews)
+        is_restricted = not context.assumes_link_up and is_autonomy_restricted(replica)
+        context = context._replace(is_autonomy_restricted=is_restricted)
+        check_rules = AdmissionChecker(replica, caller, request, context.proposal, reviews, context.memoized_checks)
         decide(context._replace(check_rules=check_rules))
         check_rules(context)
         if request.validate_only:
             reply.Clear()  # The journal may rerun the decision.
-            fill_response(context.proposal, reply)
+            if not replica.is_dry_run:
+                fill_response(context.proposal, reply)
             previewed = True
 
     result = await _execute(
@@ -136,7 +138,7 @@ async def _execute(
         except ReviewNeeded as review_request:
             reviewer = replica.release_review
             for release in review_request.releases:
-                reviews[release] = await reviewer.rejection_reason(release) if reviewer else ""
+                reviews[release] = await reviewer.rejection_reason(release, replica.state) if reviewer else ""
 
 
 async def write_as_parent(

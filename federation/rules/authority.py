@@ -24,7 +24,7 @@ Term paths and promotion are specific to Souverix.
 """
 
 import enum
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 from federation.errors import AuthorityError, DomainOutOfScope, WrongState
@@ -98,6 +98,16 @@ class AuthorityTable:
             self._clear_caches()
         if domain in self.retirements or record.parent in self.retired:
             self._remove_subtree(domain)
+
+    def select(self, includes: Callable[[str], bool]) -> AuthorityTable:
+        """Returns an independent table with the domains that pass `includes`, which must pass their ancestors too."""
+        table = AuthorityTable()
+        table.records = {domain: record for domain, record in self.records.items() if includes(domain)}
+        table.retired = {domain: record for domain, record in self.retired.items() if includes(domain)}
+        table.retirements = set(filter(includes, self.retirements))
+        table.highest_terms = {domain: term for domain, term in self.highest_terms.items() if includes(domain)}
+        table._parents = set(self._parents)
+        return table
 
     def retire(self, domain: str) -> None:
         """Retires a domain and its descendants, including descendants whose records arrive later."""

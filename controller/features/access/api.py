@@ -76,7 +76,8 @@ class RoleBindingMethods(ResourceMethods[access_pb2.RoleBinding]):
         self, reply: Any, caller: Caller, domain: str, role: Role, members: Collection[str]
     ) -> None:
         """Fills in `reply.pending_work` for the members who have lost a role in a domain."""
-        if caller.via or not members:  # The controller that the client called fills in the response.
+        # The controller that the client called fills in the response.
+        if caller.via or not members or self._replica.is_dry_run:
             return
 
         def is_affected(work: IssuedWork) -> bool:

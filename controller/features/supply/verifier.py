@@ -7,7 +7,9 @@ its verdict expires. Verdicts are replicated, so they remain available to a disc
 import asyncio
 import contextlib
 from collections.abc import Iterator
+from copy import copy
 from functools import partial
+from typing import Self
 
 from controller.content.blobs import BlobStore, BlobStoreError, chunk_digests
 from controller.features.supply.image_chain import IMAGE_MISMATCH, IMAGE_NOT_STORED, ImageChainVerifier
@@ -45,6 +47,7 @@ from federation.events.aspects import (
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit, listens_to
+from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.v1 import artifact_pb2, observation_pb2
 
@@ -62,6 +65,12 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         super().__init__(replica)
         self._blobs = blobs
         self._images = images
+
+    def with_state(self, state: FederationState) -> Self:
+        """Returns a copy whose `compute_verdict` reads `state`."""
+        verifier = copy(self)
+        verifier.state = state
+        return verifier
 
     def enqueue_initial(self) -> None:
         """Enqueues all artifacts."""

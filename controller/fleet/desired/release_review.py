@@ -7,6 +7,7 @@ from typing import NamedTuple, Protocol
 
 from controller.fleet.desired.effective import StateDeclaration, get_declared_versions
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
+from federation.state.state import FederationState
 from souverix.v1 import artifact_pb2, plan_pb2
 
 #: (component, version) pairs.
@@ -48,8 +49,11 @@ class ReleaseChange(NamedTuple):
 class ReleaseReview(Protocol):
     """Checks releases against this controller's advisory feeds."""
 
-    async def rejection_reason(self, release: ReviewedRelease) -> str:
-        """Returns why its domain's severity limit rejects a release, or an empty string if the release passes."""
+    async def rejection_reason(self, release: ReviewedRelease, state: FederationState | None = None) -> str:
+        """Returns why its domain's severity limit rejects a release, or an empty string if the release passes.
+
+        The limits are read from `state`, which defaults to the replica's.
+        """
 
     async def compare(self, change: ReleaseChange) -> plan_pb2.VulnerabilityChange:
         """Returns the vulnerabilities that an update fixes and introduces. The node count is left unset."""

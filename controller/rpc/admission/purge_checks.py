@@ -31,7 +31,10 @@ def check_node(change: RecordChange) -> None:
     target_domain = change.new.domain if aspect == PLACEMENT else domain
     for select_revisions in (get_policies_on_path, stable_policies_on_path):
         path_policies = change.memoize((select_revisions, domain), partial(select_revisions, change.before, domain))
-        if any(_has_purge(policy.spec) for policy in path_policies) or (override is not None and _has_purge(override)):
+        inherits_purge = change.memoize(
+            (_any_has_purge, select_revisions, domain), partial(_any_has_purge, path_policies)
+        )
+        if inherits_purge or (override is not None and _has_purge(override)):
             old_state = effective_state(change.before, domain, subject, path_policies)
             new_state = effective_state(
                 change.after, target_domain, subject, select_revisions(change.after, target_domain)
@@ -91,6 +94,10 @@ def _get_updater_inputs(spec: policy_pb2.PolicySpec) -> tuple[object, ...]:
     fields = [field for field in list_declared_fields(spec) if field.name in (UPDATER_FIELD, VERSION_FIELD)]
     updaters = [spec.components[field.component].updater for field in fields]
     return fields, updaters, set(spec.tags), spec.priority, spec.enforced
+
+
+def _any_has_purge(policies: list[PolicyAtRevision]) -> bool:
+    return any(_has_purge(policy.spec) for policy in policies)
 
 
 def _has_purge(spec: StateDeclaration) -> bool:

@@ -169,6 +169,7 @@ class AdmissionChecker:
         request: Message,
         proposal: Proposal,
         reviews: Mapping[ReviewedRelease, str],
+        memoized_values: dict[Hashable, Any] | None = None,
     ) -> None:
         self._reviews = reviews
         self._authorizer = replica.authorizer
@@ -177,7 +178,7 @@ class AdmissionChecker:
         self._request = request
         self._checked_mark = proposal.mark()
         self._granted_roles: set[tuple[Role, str]] = set()
-        self._memoized_values: dict[Hashable, Any] = {}
+        self._memoized_values = {} if memoized_values is None else memoized_values
 
     def __call__(self, context: WriteContext, since: Savepoint | None = None) -> None:
         """Checks the writes drafted after `since`, or by default since the last successful call.

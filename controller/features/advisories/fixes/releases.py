@@ -184,9 +184,9 @@ class ReleaseReviewer:
         scan = await self._matches.scan_release(release.domain, release.artifact, release.spec)
         return await asyncio.to_thread(ReleaseFindings, scan)
 
-    async def rejection_reason(self, release: ReviewedRelease) -> str:
+    async def rejection_reason(self, release: ReviewedRelease, state: FederationState | None = None) -> str:
         """See `ReleaseReview.rejection_reason`. Raises `ServiceError` if the release has not been matched yet."""
-        return await find_severity_violation(self._state, release, self._get_current_findings)
+        return await find_severity_violation(state or self._state, release, self._get_current_findings)
 
     async def _prefetch(self, release: ReviewedRelease) -> None:
         """Fetches a release's SBOMs and feeds, so that the limit also applies to releases that a zone has never run."""
