@@ -71,13 +71,14 @@ def test_each_node_gets_its_own_result(fleet: Fleet, rpcs: Counter[str]) -> None
     ctl("delete node deleted --reason scrapped")
     rpcs.clear()
 
-    file = write(
-        fleet, *nodes(["invalid"], "zone", tags=["x" * 500]), *nodes(["deleted", "elsewhere", *TWELVE], "zone")
-    )
+    ctl("set domain zone --requires-approval --yes")
+    unapproved = nodes(["unapproved"], "zone")
+    unapproved[0]["node"]["desiredState"] = {"components": {"app": {"targetVersion": "2.0"}}}
+    file = write(fleet, *unapproved, *nodes(["deleted", "elsewhere", *TWELVE], "zone"))
     errors = ctl("apply -f", file, code=ExitCode.FAILED).err
 
     assert "12 changes applied" in errors
-    assert "not applied: create node invalid\nerror: INVALID_ARGUMENT" in errors
+    assert "not applied: create node unapproved\nerror: FAILED_PRECONDITION" in errors
     assert "not applied: create node deleted\nerror: the resource was deleted manually" in errors
     assert "the node is in domain global, but the file specifies zone" in errors
     assert rpcs == {"ListNodes": 1, "BatchCreateNodes (dry run)": 1, "GetNode": 2, "BatchCreateNodes": 1}

@@ -178,7 +178,7 @@ def test_limits_can_name_children_that_the_same_apply_creates(fleet: Fleet) -> N
 
     fleet.root.ctl("diff -f", file)
     file.write_text(file.read_text().replace("domain: zone", "domain: typo"))
-    assert "not a direct child" in fleet.root.ctl("apply --yes -f", file, code=ExitCode.FAILED).err
+    assert "not a direct child" in fleet.root.ctl("apply --yes -f", file, code=ExitCode.USAGE).err
 
 
 def test_a_waiting_domain_is_not_pruned(fleet: Fleet) -> None:

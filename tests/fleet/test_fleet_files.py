@@ -2,11 +2,15 @@
 
 import shutil
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from souverix.cli.commands.node_batches import BatchingWriter
 from souverix.cli.exit_codes import ExitCode
+from souverix.client.errors import ClientError
 from tests.fleet.fleet import Fleet
+from tests.fleet.partitions import partitioned
 
 
 def export_another_federation(fleet: Fleet, directory: Path) -> None:
@@ -117,7 +121,7 @@ def test_prune_keeps_a_disconnected_site_and_its_resources_until_it_is_retired(f
     fleet.advance(seconds=60)
     shutil.rmtree(files / "zone")
 
-    plan = ctl(f"diff --prune {options} -f", files, code=ExitCode.DIFFERENT).out
+    plan = ctl(f"diff --prune {options} -f", files, code=ExitCode.FAILED).out
     refusal = ctl(f"apply --prune --yes {options} -f", files, code=1).err
     fleet.heal(zone)
     fleet.advance(seconds=30)
@@ -131,3 +135,79 @@ def test_prune_keeps_a_disconnected_site_and_its_resources_until_it_is_retired(f
 
     ctl("federation retire zone --reason closed --force --yes")
     assert "no changes" in ctl("apply --prune --yes -f", files).err
+
+
+def commit(fleet: Fleet, *documents: str) -> Path:
+    file = fleet.directory / "fleet.yaml"
+    file.write_text("\n---\n".join(["owner: voice", "domain: {name: global}", *documents]))
+    return file
+
+
+def binding(name: str) -> str:
+    return f"binding: {{name: global/{name}, spec: {{role: ROLE_OPERATOR, members: ['user:bob']}}}}"
+
+
+def test_an_enrolled_node_is_pruned_only_after_its_decommissioning(fleet: Fleet) -> None:
+    ctl, node = fleet.root.ctl, "node: {name: n1, domain: global}"
+    fleet.add_node("n1")
+    ctl("apply --prune --yes -f", commit(fleet, node, binding("noc")))
+
+    plan = ctl("diff --prune -f", commit(fleet), user=fleet.add_user("vera", "viewer"), code=ExitCode.FAILED).out
+    assert "cannot apply: nodes/n1 is enrolled, so it needs decommissioning" in plan
+    assert "0 changes applied" in ctl("apply --prune --yes --take-over -f", commit(fleet), code=ExitCode.FAILED).err
+    assert "no changes" in ctl("apply --prune --yes -f", commit(fleet, node, binding("noc"))).err
+    assert fleet.root.node_ids("mode = LIVE") == ["n1"]
+
+    ctl("set lifecycle n1 start-decommission --reason closed")
+    for step in ("workload-moved", "data-exported"):
+        ctl("set lifecycle n1 confirm-decommission-step --step", step)
+    fleet.advance(seconds=10)
+    assert "2 changes applied" in ctl("apply --prune --yes -f", commit(fleet)).err
+
+
+def test_a_node_is_not_pruned_while_it_can_enroll_unnoticed(fleet: Fleet) -> None:
+    ctl, zone = fleet.root.ctl, fleet.add_controller("zone")
+    ctl("apply --yes -f", commit(fleet, "node: {name: n1, domain: zone}"))
+    with partitioned(fleet, zone):
+        fleet.add_node("n1", zone)
+        assert "needs decommissioning" in ctl("apply --prune --yes -f", commit(fleet), code=ExitCode.FAILED).out
+    assert zone.node_ids("mode = LIVE") == ["n1"]
+
+
+def test_the_plan_warns_about_deletions_that_a_revert_cannot_undo(fleet: Fleet) -> None:
+    site = ("domain: {name: site, spec: {parent: global}}", "node: {name: n1, domain: site}")
+    fleet.root.ctl("apply --yes -f", commit(fleet, *site, binding("noc")))
+
+    changes = fleet.root.ctl("diff --prune -o json -f", commit(fleet), code=ExitCode.DIFFERENT).json["changes"]
+
+    assert [change["resource"] for change in changes if "warning" in change] == ["node n1", "domain site"]
+    assert fleet.root.ctl("apply --prune --yes -f", commit(fleet)).out.count("a revert cannot undo") == 2
+
+
+def test_nothing_is_pruned_after_a_write_has_failed(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    ctl, bob, send = fleet.root.ctl, fleet.add_user("bob"), BatchingWriter.write
+    ctl("apply --prune --yes -f", commit(fleet, binding("noc")))
+
+    def fail_creations(writer: BatchingWriter, request: Any) -> Any:
+        if hasattr(request, "binding_id"):
+            raise ClientError("the event log is full")
+        return send(writer, request)
+
+    monkeypatch.setattr(BatchingWriter, "write", fail_creations)
+    renamed = ctl("apply --prune --yes -f", commit(fleet, binding("operators")), code=ExitCode.FAILED)
+
+    assert "global/noc: not pruned" in renamed.err
+    ctl("get nodes", user=bob)
+
+
+def test_an_artifact_that_is_in_use_does_not_stop_other_prunes(fleet: Fleet) -> None:
+    release = f"kind: ARTIFACT_KIND_PACKAGE, component: sip, version: '2.0', digest: 'sha256:{'0' * 64}'"
+    ctl = fleet.root.ctl
+    ctl("apply --yes -f", commit(fleet, f"artifact: {{name: global/sip, spec: {{{release}}}}}", binding("noc")))
+    ctl("create policy global/manual --version sip=2.0 --yes")
+
+    plan = ctl("diff --prune -f", commit(fleet), code=ExitCode.FAILED).out
+
+    assert "is in use" in plan
+    assert "not pruned" not in plan
+    assert "1 change applied" in ctl("apply --prune --yes -f", commit(fleet), code=ExitCode.FAILED).err

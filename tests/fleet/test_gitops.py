@@ -152,7 +152,8 @@ def test_diff_verifies_a_new_artifact(sites: Sites, is_signed: bool) -> None:
     sites.commit("2.0", ONE)
 
     def plan() -> str:
-        output = sites.ctl("diff -f", sites.file, "-f", file, code=ExitCode.DIFFERENT).out
+        code = ExitCode.DIFFERENT if is_signed else ExitCode.FAILED
+        output = sites.ctl("diff -f", sites.file, "-f", file, code=code).out
         return output.partition("~ policy")[2]
 
     combined = plan()

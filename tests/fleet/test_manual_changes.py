@@ -329,10 +329,15 @@ def test_the_controller_refuses_a_write_that_would_close_a_conflict_indirectly(f
     apply(fleet, policy("zone/sip", port=1))
     reconnect(fleet, zone)
 
+    def assert_refused(document: Document) -> None:
+        refusal = apply(fleet, document, code=KEPT)
+        assert "cannot apply: there is an open conflict" in refusal.out
+        assert "open conflict" in refusal.err
+
     without_component = {"policy": {"name": "zone/sip", "spec": {}}}
-    assert "open conflict" in apply(fleet, without_component, code=KEPT).err
+    assert_refused(without_component)
     restart_at_level(fleet, 1, fleet.root)  # An unstamped write replaces the whole value.
-    assert "open conflict" in apply(fleet, policy("zone/sip", port=2), code=KEPT).err
+    assert_refused(policy("zone/sip", port=2))
     assert open_conflicts(zone)
 
 

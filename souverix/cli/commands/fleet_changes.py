@@ -2,12 +2,12 @@
 
 import json
 from collections import defaultdict
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import dropwhile, filterfalse
-from typing import Any
+from typing import Any, NamedTuple
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
@@ -34,7 +34,7 @@ from souverix.cli.resources import Resource
 from souverix.cli.session import Session
 from souverix.client import StatusCode
 from souverix.client.errors import ApiError, BadInput, ClientError
-from souverix.field_paths import changed_fields, encode_fields, leaf_values
+from souverix.field_paths import changed_fields, encode_fields, quote_segment
 from souverix.manual_changes import (
     MANUAL_DELETION_KEY,
     OWNER_LABEL,
@@ -66,6 +66,22 @@ class ResourceChange:
     active_specs: Sequence[policy_pb2.PolicySpec] = ()
     #: For a domain, the children that its `child_limits` name and that later changes create.
     new_limited_children: frozenset[str] = frozenset()
+    #: Where the resource is declared. None for a deletion.
+    location: Location | None = None
+    #: The policies whose rollouts a deletion waits for.
+    prune_blockers: Sequence[str] = ()
+    #: The dry run's error for a creation or update.
+    refusal: ApiError | None = None
+    #: Why this user cannot make the change through this controller now, according to the dry run.
+    denial: str = ""
+    #: For a policy, the effects on nodes, or why they are unknown.
+    preview: policy_pb2.PreviewPolicyResponse | None = None
+    preview_error: str = ""
+
+    @property
+    def error(self) -> ClientError | None:
+        """Why the change is expected not to be applied, if it is."""
+        return self.blocker or self.refusal
 
     @property
     def name(self) -> str:
@@ -84,15 +100,15 @@ class ResourceChange:
 
     @cached_property
     def values(self) -> dict[str, dict[str, Any]]:
-        """Maps each changed field path to its "before" and "after" values. Unset values are omitted."""
-        by_path: dict[str, dict[str, Any]] = {}
+        """Maps each changed field path, in sorted order, to its "before" and "after" values, unless they are unset."""
+        by_keys: dict[tuple[str, ...], dict[str, Any]] = {}
         for side, resource in (("before", self.before), ("after", self.after)):
             if resource is not None:
-                for path, value in leaf_values(declared_fields(self.kind, resource)):
-                    by_path.setdefault(path, {})[side] = value
+                for keys, value in _iter_leaves(declared_fields(self.kind, resource)):
+                    by_keys.setdefault(keys, {})[side] = value
         return {
-            field_path: sides
-            for field_path, sides in by_path.items()
+            ".".join(map(quote_segment, keys)): sides
+            for keys, sides in sorted(by_keys.items())
             if len(sides) == 1 or _are_different(*sides.values())
         }
 
@@ -192,6 +208,47 @@ class ResourceChange:
         return [declared for declared in self.declared_paths if any(paths_overlap(declared, path) for path in paths)]
 
 
+class Plan(NamedTuple):
+    """What `apply` does, and what it leaves to users."""
+
+    #: The changes that make the fleet match the files, in the order in which to apply them. Deletions are last.
+    changes: Sequence[ResourceChange]
+    #: The unchanged resources for which `needs_recording` is true.
+    recordings: Sequence[ResourceChange]
+    #: Describes the open conflicts of the declared resources, by display name.
+    conflicts: Mapping[str, str]
+
+
+class Step(NamedTuple):
+    """Requests that are sent together, for one change."""
+
+    change: ResourceChange
+    #: Empty if the change is blocked.
+    requests: Sequence[Any]
+    #: Whether the step completes an earlier step of the same change.
+    is_follow_up: bool = False
+
+
+def list_steps(changes: Sequence[ResourceChange]) -> list[Step]:
+    """Returns the steps of a plan's changes, in the order of both the dry run and the real writes."""
+    steps = [Step(change, () if change.blocker else change.requests) for change in changes]
+    steps += (
+        Step(change, [change.child_limits_request], is_follow_up=True)
+        for change in changes
+        if change.new_limited_children and not change.blocker
+    )
+    return sorted(steps, key=lambda step: step.change.action == "delete")
+
+
+def _iter_leaves(document: Any, keys: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
+    """Yields the keys and value of each leaf in a nested document. Lists and empty objects are leaves."""
+    if isinstance(document, dict) and document:
+        for key, child in document.items():
+            yield from _iter_leaves(child, (*keys, key))
+    elif keys:
+        yield keys, document
+
+
 def _are_different(before: Any, after: Any) -> bool:
     # Compare as JSON, because `True == 1` in Python.
     return json.dumps(before, sort_keys=True) != json.dumps(after, sort_keys=True)
@@ -199,7 +256,7 @@ def _are_different(before: Any, after: Any) -> bool:
 
 def plan_changes(
     session: Session, owner: str, declarations: Sequence[Declaration], *, prune: bool, take_over: bool
-) -> tuple[list[ResourceChange], list[ResourceChange]]:
+) -> Plan:
     """Compares the fleet with the declarations.
 
     Args:
@@ -208,10 +265,6 @@ def plan_changes(
         declarations: The declared resources, in dependency order.
         prune: Whether to delete the owner's resources that are no longer declared.
         take_over: Whether to allow changes to resources that have a different owner, or were changed manually.
-
-    Returns:
-        The changes that make the fleet match the declarations, in the order in which to apply them, and the unchanged
-        resources for which `needs_recording` is true.
 
     Raises:
         BadInput: If `prune` is set without an owner, or a resource name is malformed.
@@ -222,7 +275,7 @@ def plan_changes(
             "--prune requires the files to declare an owner",
             "add a file with a line such as `owner: network-team`, and run `apply` once before pruning",
         )
-    changes, recordings, new_domains = [], [], set[str]()
+    changes, recordings, conflicts, new_domains = [], [], {}, set[str]()
     nodes = prefetch_nodes(session, [declaration.resource for declaration in declarations if declaration.kind is NODES])
     with session.output.progress() as progress:
         for declaration in progress.track(declarations, description="comparing"):
@@ -244,7 +297,10 @@ def plan_changes(
                 loss or blocker,
                 list(filter(None, declaration.field_mask.ToJsonString().split(","))),
                 manual_deletion,
+                location=declaration.location,
             )
+            if sides := [side for side in change.apply_status.manual_changes if side.conflict]:
+                conflicts[change.subject] = describe_changes(sides)
             if loss or not change.is_unchanged:
                 changes.append(change)
             elif change.needs_recording:
@@ -252,7 +308,7 @@ def plan_changes(
     changes = _mark_new_limited_children(changes)
     if prune:
         changes += _plan_prunes(session, owner, declarations)
-    return changes if take_over else list(map(_protect_manual_changes, changes)), recordings
+    return Plan(changes if take_over else list(map(_protect_manual_changes, changes)), recordings, conflicts)
 
 
 def _mark_new_limited_children(changes: Sequence[ResourceChange]) -> list[ResourceChange]:

@@ -7,6 +7,7 @@ import json
 import sys
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,9 +19,18 @@ from souverix.cli.commands.federation.domains import DOMAINS
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.commands.fleet.policies import POLICIES
 from souverix.cli.commands.fleet.policy_plan import format_plan
-from souverix.cli.commands.fleet_changes import ResourceChange, count_affected_nodes, list_resources, plan_changes
-from souverix.cli.commands.fleet_rollouts import find_prune_blockers, find_unfinished_rollouts, preview_policy_change
+from souverix.cli.commands.fleet_changes import (
+    Plan,
+    ResourceChange,
+    count_affected_nodes,
+    list_resources,
+    list_steps,
+    plan_changes,
+)
+from souverix.cli.commands.fleet_dry_run import dry_run
+from souverix.cli.commands.fleet_rollouts import find_prune_blockers, find_unfinished_rollouts
 from souverix.cli.commands.node_batches import BatchingWriter
+from souverix.cli.commands.supply.artifacts import ARTIFACTS
 from souverix.cli.confirmation import MAX_NODES_WITHOUT_PROMPT, confirm, yes_option
 from souverix.cli.errors import ManualChangeKept
 from souverix.cli.exit_codes import ExitCode
@@ -29,8 +39,8 @@ from souverix.cli.output.output import as_document, styled
 from souverix.cli.placement_warnings import warn_about_child_controllers
 from souverix.cli.results import scoped_id, warn_about_writes
 from souverix.cli.session import Session, Verb
-from souverix.client import StatusCode, audit_reason
-from souverix.client.errors import ETAG_MISMATCH, MANUAL_CHANGE, ApiError, ClientError
+from souverix.client import audit_reason
+from souverix.client.errors import MANUAL_CHANGE, ClientError
 from souverix.client.rollouts import describe_not_updated, is_rollout_stopped
 from souverix.formatting import enum_field_name, format_count
 from souverix.manual_changes import APPLY_CLIENT, TAKE_OVER_CLIENT
@@ -43,8 +53,14 @@ MAX_VALUE_LENGTH = 120
 #: The diff symbol and colour for each action.
 ACTION_STYLES = {"create": ("+", "green"), "change": ("~", "yellow"), "delete": ("-", "red")}
 
-#: The kinds of resources that a plan depends on, but reads only in their current state.
-_PLAN_INPUTS = [KINDS[key] for key in ("domain", "supplyPolicy", "node")]
+#: Maximum number of changes that a policy's plan names as ignored.
+MAX_IGNORED_SUBJECTS = 20
+
+#: The kinds of resources that a policy's plan depends on, but reads only in their current state.
+_PLAN_INPUTS = (DOMAINS, NODES)
+
+#: The kinds whose IDs cannot be reused.
+_UNRESTORABLE_KINDS = (DOMAINS, NODES)
 
 _SKIPPED_PRUNE = "not pruned, because another change is refused"
 
@@ -76,19 +92,25 @@ _diff_options = combined(
 def diff(session: Session, paths: Sequence[Path], prune: bool, take_over: bool, thorough: bool) -> None:
     """Show what `apply` would change, field by field.
 
-    Each changed policy is followed by its rollout plan. Policies that are degraded or still rolling out are also
-    listed.
+    The controller checks the changes in a dry run, which needs only the viewer role. Each changed policy is followed by
+    its rollout plan. Open conflicts, and policies that are degraded or still rolling out, are also listed.
 
-    The exit code is 0 if there are no changes, 9 if there are changes, and 11 if there are no changes but a rollout is
-    paused or aborted.
+    The exit code is 0 if there are no changes, 9 if there are changes or open conflicts, and 11 if there are neither
+    but a rollout is paused or aborted. It is 2 if a file is invalid, and 1 if `apply` would refuse a change for another
+    reason than a manual change.
 
     \b
     souverixctl diff -f fleet/
     """
     owner, declarations = read_declarations(paths, prune=prune)
-    changes, _ = plan_changes(session, owner, declarations, prune=prune, take_over=take_over)
-    rollouts = _show_changes(session, declarations, changes, thorough=thorough)
-    if changes:
+    plan = plan_changes(session, owner, declarations, prune=prune, take_over=take_over)
+    with audit_reason("", TAKE_OVER_CLIENT if take_over else APPLY_CLIENT):
+        plan = dry_run(session, plan, thorough=thorough)
+    rollouts = _show_plan(session, declarations, plan)
+    if errors := [change.error for change in plan.changes if change.error and not _is_manual_change(change.error)]:
+        summary = f"{len(errors)} of {format_count(len(plan.changes), 'change')} cannot be applied"
+        raise ClientError(summary, errors[0].next_step)
+    if plan.changes or plan.conflicts:
         raise click.exceptions.Exit(ExitCode.DIFFERENT)
     if any(map(is_rollout_stopped, rollouts)):
         raise click.exceptions.Exit(ExitCode.STOPPED)
@@ -110,8 +132,10 @@ def apply(session: Session, paths: Sequence[Path], prune: bool, take_over: bool,
 
     A document such as `owner: network-team` sets the owner of all resources in the files, which is recorded in the
     souverix/owner label. --prune deletes only that owner's resources, and files with a different owner cannot change
-    them. A domain that has or awaits its own controller is never pruned; use `federation retire`. If any change is
-    refused, nothing is pruned.
+    them. An enrolled node is never pruned; decommission it first. Neither is a domain that has or awaits its own
+    controller; use `federation retire`. If any change is refused or fails, nothing is pruned.
+
+    If the controller's dry run finds an invalid resource, nothing is changed, and the exit code is 2.
 
     A policy is pruned only after the other policies for its nodes that declare the same components have finished
     rolling out. The command does not wait for rollouts or deferred prunes, and they do not affect its exit code.
@@ -130,16 +154,20 @@ def apply(session: Session, paths: Sequence[Path], prune: bool, take_over: bool,
     souverixctl apply -f fleet/ --prune --yes   # in CI
     """
     owner, declarations = read_declarations(paths, prune=prune)
-    changes, recordings = plan_changes(session, owner, declarations, prune=prune, take_over=take_over)
-    _show_changes(session, declarations, changes)
+    plan = plan_changes(session, owner, declarations, prune=prune, take_over=take_over)
+    reason = click.get_current_context().meta.get(options.REASON) or ""
+    as_apply = partial(audit_reason, reason, TAKE_OVER_CLIENT if take_over else APPLY_CLIENT)
+    with as_apply():
+        plan = dry_run(session, plan)
+    _show_plan(session, declarations, plan)
+    changes = plan.changes
     new_nodes = (change.after for change in changes if change.kind is NODES and change.before is None)
     for domain in sorted({node.domain for node in new_nodes if node.domain}):
         warn_about_child_controllers(session, domain, "nodes")
     if changes:
         _confirm_changes(session, changes, yes=yes)
-    reason = click.get_current_context().meta.get(options.REASON) or ""
-    with audit_reason(reason, TAKE_OVER_CLIENT if take_over else APPLY_CLIENT):
-        _record_unchanged(session, recordings)
+    with as_apply():
+        _record_unchanged(session, plan.recordings)
         if changes:
             _apply_changes(session, changes)
 
@@ -158,9 +186,14 @@ def _confirm_changes(session: Session, changes: Sequence[ResourceChange], *, yes
 def _has_refused_change(changes: Sequence[ResourceChange]) -> bool:
     """Returns whether a change is refused, in which case nothing is pruned.
 
-    An undeclared resource may still be needed, because its replacement was refused or its domain is kept.
+    An undeclared resource may still be needed, because its replacement was refused, or its domain or node is kept. An
+    artifact that is still in use does not count, because pruning a policy may be what ends that use.
     """
-    return any(change.blocker for change in changes)
+    return any(change.error and (change.kind, change.action) != (ARTIFACTS, "delete") for change in changes)
+
+
+def _is_manual_change(error: ClientError) -> bool:
+    return isinstance(error, ManualChangeKept) or getattr(error, "reason", "") == MANUAL_CHANGE
 
 
 def _create_writer(session: Session, changes: Sequence[ResourceChange]) -> BatchingWriter:
@@ -194,35 +227,30 @@ def _apply_changes(session: Session, changes: Sequence[ResourceChange]) -> None:
     receipts: list[receipt_pb2.WriteReceipt] = []
     failures, deferred_prunes, skipped_prunes = [], {}, []
     pending_changes = {change.name: change for change in changes}
-    skips_pruning, applied_changes = _has_refused_change(changes), list[ResourceChange]()
+    skips_pruning, applied_changes = _has_refused_change(changes), dict[str, ResourceChange]()
     with output.progress() as progress:
-        for change in progress.track(changes, description="applying"):
+        for change, requests, is_follow_up in progress.track(list_steps(changes), description="applying"):
             try:
+                if is_follow_up and applied_changes.pop(change.name, None) is None:
+                    continue
                 if change.blocker:
-                    raise change.blocker
-                if skips_pruning and change.action == "delete":
+                    failures.append((change, change.blocker))
+                elif skips_pruning and change.action == "delete":
                     skipped_prunes.append(change)
                 elif blockers := find_prune_blockers(session, change, pending_changes.values()):
                     deferred_prunes[change.subject] = blockers
                 else:
-                    receipts += [writer.write(request) for request in change.requests]
-                    applied_changes.append(change)
+                    receipts += map(writer.write, requests)
+                    applied_changes[change.name] = change
                     if not receipts[-1].arrival_pending:
-                        del pending_changes[change.name]
+                        pending_changes.pop(change.name, None)
             except ClientError as failure:
                 failures.append((change, failure))
-                # A concurrent modification can be a manual change that was made after the comparison.
-                skips_pruning |= getattr(failure, "reason", "") in (MANUAL_CHANGE, ETAG_MISMATCH)
+                skips_pruning = True
             except KeyboardInterrupt:  # The request in flight may have been applied too.
                 total = format_count(len(changes), "change")
                 output.note(f"at least {len(applied_changes)} of {total} applied; run the command again to continue")
                 raise
-    for change in [change for change in applied_changes if change.new_limited_children]:
-        try:
-            receipts.append(session.connection.call(change.child_limits_request).receipt)
-        except ClientError as failure:
-            applied_changes.remove(change)
-            failures.append((change, failure))
     output.note(f"{format_count(len(applied_changes), 'change')} applied")
     warn_about_writes(session, receipts)
     for subject, blockers in deferred_prunes.items():
@@ -236,9 +264,7 @@ def _apply_changes(session: Session, changes: Sequence[ResourceChange]) -> None:
     if not failures:
         return
     summary = f"{len(failures)} of {format_count(len(changes), 'change')}"
-    if all(
-        isinstance(error, ManualChangeKept) or getattr(error, "reason", "") == MANUAL_CHANGE for _, error in failures
-    ):
+    if all(_is_manual_change(error) for _, error in failures):
         raise ManualChangeKept(f"{summary} would overwrite a manual change")
     is_unknown = any(error.outcome_unknown for _, error in failures)
     raise ClientError(
@@ -292,65 +318,70 @@ def export(session: Session, directory: Path, domain: str | None, include_subtre
         )
 
 
-def _show_changes(
-    session: Session, declarations: Sequence[Declaration], changes: Sequence[ResourceChange], *, thorough: bool = False
-) -> list[rollout_pb2.Rollout]:
-    """Prints the changes with their plans. Also prints and returns the unfinished rollouts of unchanged policies."""
-    output, documents = session.output, []
+def _show_plan(session: Session, declarations: Sequence[Declaration], plan: Plan) -> list[rollout_pb2.Rollout]:
+    """Prints a plan. Also prints and returns the unfinished rollouts of unchanged policies."""
+    output, changes, documents = session.output, plan.changes, []
+    skips_pruning = _has_refused_change(changes)
+    ignored_subjects = [change.subject for change in changes if change.kind in _PLAN_INPUTS]
     for change in changes:
         if not change.blocker and (overwritten := change.overwritten):
             output.warn(f"taking over {change.subject}, although {overwritten}")
-        fields, lines = _preview_change(session, change, changes, thorough=thorough)
+        fields, lines = _describe_outcome(change, ignored_subjects, skips_pruning=skips_pruning)
         documents.append({"action": change.action, "resource": change.subject, "fields": change.values} | fields)
         if output.is_table:
             sign, colour = ACTION_STYLES[change.action]
             output.line(styled(f"{sign} {change.subject}", colour))
             for line in (*_format_field_changes(change), *lines):
                 output.line(f"    {line}")
+    if denied := [change for change in changes if change.denial]:
+        count = format_count(len(changes), "change")
+        output.note(f"you cannot apply {len(denied)} of {count} here, such as {denied[0].subject}: {denied[0].denial}")
     rollouts = find_unfinished_rollouts(session, declarations, changes)
     if not output.is_table:
-        output.document({"changes": documents, "rollouts": list(map(as_document, rollouts))})
+        conflicts = [{"resource": subject, "description": text} for subject, text in plan.conflicts.items()]
+        output.document({"changes": documents, "conflicts": conflicts, "rollouts": list(map(as_document, rollouts))})
         return rollouts
+    for subject, description in plan.conflicts.items():
+        output.line(styled(f"! {subject}: {description}", "yellow"))
     for rollout in rollouts:
         output.line(styled(f"! policy {scoped_id(rollout)}: {_describe_rollout(rollout)}", "yellow"))
     if counts := Counter(change.action for change in changes):
         output.note(", ".join(f"{number} to {action}" for action, number in counts.items()))
+    elif plan.conflicts:
+        output.note("nothing to apply; see `get conflicts --open`")
     else:
         output.note("nothing to apply; see `rollout status`" if rollouts else "no changes: the fleet matches the files")
     return rollouts
 
 
-def _preview_change(
-    session: Session, change: ResourceChange, changes: Sequence[ResourceChange], *, thorough: bool
+def _describe_outcome(
+    change: ResourceChange, ignored_subjects: Sequence[str], *, skips_pruning: bool
 ) -> tuple[dict[str, Any], list[str]]:
-    """Returns a change's blockers and rollout plan, both as JSON fields and as lines of text."""
-    if change.blocker:
-        return {"blocker": change.blocker.message}, [f"cannot apply: {change.blocker.message}"]
-    if change.action == "delete" and _has_refused_change(changes):
-        return {"blocker": _SKIPPED_PRUNE}, [_SKIPPED_PRUNE]
-    fields, lines = dict[str, Any](), list[str]()
-    if change.kind is not POLICIES:
+    """Returns a change's blockers, warnings and rollout plan, both as JSON fields and as lines of text."""
+    fields: dict[str, Any] = {"denial": change.denial} if change.denial else {}
+    lines = []
+    if change.error:
+        fields["blocker"] = change.error.message
+        lines.append(f"cannot apply: {change.error.message}")
+    elif change.action == "delete" and skips_pruning:
+        return fields | {"blocker": _SKIPPED_PRUNE}, [_SKIPPED_PRUNE]
+    elif change.prune_blockers:
+        fields["waitingFor"] = change.prune_blockers
+        lines.append(_format_deferred_prune(change.prune_blockers))
+    elif change.action == "delete" and change.kind in _UNRESTORABLE_KINDS:
+        fields["warning"] = f"a revert cannot undo this deletion, because a {change.kind.noun} ID cannot be reused"
+        lines.append(f"warning: {fields['warning']}")
+    if change.preview_error:
+        return fields | {"previewError": change.preview_error}, [*lines, f"plan: unknown ({change.preview_error})"]
+    if change.preview is None:
+        if change.kind is POLICIES and change.action == "create" and not (change.error or change.denial):
+            lines.append("plan: changes no nodes yet, because the domain is new")
         return fields, lines
-    if blockers := find_prune_blockers(session, change, changes):
-        fields["waitingFor"] = blockers
-        lines.append(_format_deferred_prune(blockers))
-    new_domains = tuple(
-        f"{other.name}/" for other in changes if other.kind is DOMAINS and other.before is None and not other.blocker
-    )
-    # The controller rejects resources of domains that do not exist yet, and they affect no existing node.
-    earlier_changes = [other for other in changes[: changes.index(change)] if not other.name.startswith(new_domains)]
-    try:
-        preview = preview_policy_change(session, change, earlier_changes, blockers, thorough=thorough)
-    except ApiError as error:
-        if error.code is StatusCode.NOT_FOUND and change.name.startswith(new_domains):
-            return fields, [*lines, "plan: changes no nodes yet, because the domain is new"]
-        fields["previewError"] = error.message
-        return fields, [*lines, f"plan: unknown ({error.message})"]
-    fields["preview"] = as_document(preview)
-    lines += format_plan(preview)
-    if ignored_subjects := [other.subject for other in changes if other.kind in _PLAN_INPUTS]:
-        more_suffix = f" and {len(ignored_subjects) - 1} more" if ignored_subjects[1:] else ""
-        fields["previewIgnores"] = ignored_subjects
+    fields["preview"] = as_document(change.preview)
+    lines += format_plan(change.preview)
+    if ignored_subjects:
+        more_suffix = f" and {len(ignored_subjects) - 1} more" if len(ignored_subjects) > 1 else ""
+        fields["previewIgnores"] = ignored_subjects[:MAX_IGNORED_SUBJECTS]
         lines.append(f"note: the plan ignores the changes to {ignored_subjects[0]}{more_suffix}")
     return fields, lines
 

@@ -1,4 +1,4 @@
-"""Rollout queries for `diff` and `apply`: previews, unfinished rollouts, and whether a policy can be pruned.
+"""Rollout queries for `diff` and `apply`: unfinished rollouts, and whether a policy can be pruned.
 
 Pruning must not expose nodes to an unintended version. For example, if the files replace policy `old` with policy `new`
 and both declare `sip`, then `old` is deleted only after `new` has finished rolling out. This design is specific to
@@ -13,71 +13,21 @@ from souverix.cli.commands.fleet_changes import ResourceChange, fetch_domain_dep
 from souverix.cli.commands.supply.artifacts import ARTIFACTS
 from souverix.cli.session import Session
 from souverix.client import StatusCode
-from souverix.client.errors import ApiError, BadInput
+from souverix.client.errors import ApiError
 from souverix.client.rollouts import is_job, prune_blockers
 from souverix.v1 import artifact_pb2, policy_pb2, rollout_pb2
-
-
-def preview_policy_change(
-    session: Session,
-    change: ResourceChange,
-    earlier_changes: Sequence[ResourceChange],
-    blockers: Sequence[str],
-    *,
-    thorough: bool,
-) -> policy_pb2.PreviewPolicyResponse:
-    """Previews a policy change, assuming that `earlier_changes` and the policies named in
-    `blockers` have finished rolling out. The plan uses the artifacts in `earlier_changes`.
-
-    Raises BadInput if the policy is invalid, and ApiError if the controller cannot compute a plan.
-    """
-    preceding_policies = {
-        earlier_change.name: earlier_change.after
-        for earlier_change in earlier_changes
-        if earlier_change.kind is POLICIES and not earlier_change.blocker
-    }
-    for name in sorted(set(blockers) - {other.name for other in (*earlier_changes, change)}):
-        preceding_policies[name] = _find_policy(session, name)
-    request = policy_pb2.PreviewPolicyRequest(
-        name=change.name, spec=change.after and change.after.spec, thorough=thorough
-    )
-    for name, policy in preceding_policies.items():
-        request.preceding.add(name=name, spec=policy and policy.spec)
-    for artifact in _find_used_artifacts(change, earlier_changes):
-        request.artifacts.add(name=artifact.name, spec=artifact.spec)
-    try:
-        return session.connection.call(request)
-    except ApiError as error:
-        if error.code is not StatusCode.INVALID_ARGUMENT or error.metadata.get("field") in ("preceding", "artifacts"):
-            raise
-        raise BadInput(
-            f"{change.subject} is invalid: {error.message}", "fix the resource file; nothing was changed"
-        ) from error
-
-
-def _find_used_artifacts(
-    change: ResourceChange, earlier_changes: Sequence[ResourceChange]
-) -> Iterator[artifact_pb2.Artifact]:
-    """Yields the new or changed artifacts of the components that a policy declares before or after `change`."""
-    specs = [policy.spec for policy in (change.before, change.after) if policy]
-    components = {name for spec in specs for name in spec.components}
-    versions = {component.target_version for spec in specs for component in spec.components.values()}
-    for earlier_change in earlier_changes:
-        if earlier_change.kind is ARTIFACTS and earlier_change.after and not earlier_change.blocker:
-            release = earlier_change.after.spec
-            # A version of the form COMPONENT-VERSION can refer to another component's artifact.
-            if release.component in components or f"{release.component}-{release.version}" in versions:
-                yield earlier_change.after
 
 
 def find_prune_blockers(
     session: Session, change: ResourceChange, pending_changes: Collection[ResourceChange]
 ) -> list[str]:
-    """Returns the policies that must finish rolling out before `change` can delete its policy. Raises ApiError.
+    """Returns the policies that must finish rolling out before `change` can delete its resource. Raises ApiError.
 
     `pending_changes` lists the changes in the current `apply` run that have not taken effect yet, including
     failed changes.
     """
+    if change.kind is ARTIFACTS and change.after is None:
+        return [other.name for other in pending_changes if _prunes_user_of(other, change.before.spec)]
     if change.kind is not POLICIES or change.after is not None:
         return []
     domain, components = change.before.domain, _list_components(change)
@@ -113,6 +63,19 @@ def find_prune_blockers(
                     components_by_rollout.setdefault(prune.name, set()).update(_list_components(edit))
     return prune_blockers(
         components, ((name, policy_components, False) for name, policy_components in components_by_rollout.items())
+    )
+
+
+def _prunes_user_of(change: ResourceChange, release: artifact_pb2.ArtifactSpec) -> bool:
+    """Returns whether a change deletes a policy that declares a release, which is in use until then."""
+    return (
+        change.kind is POLICIES
+        and change.after is None
+        and any(
+            (name, component.target_version) == (release.component, release.version)
+            or component.target_version == f"{release.component}-{release.version}"
+            for name, component in change.before.spec.components.items()
+        )
     )
 
 

@@ -173,7 +173,7 @@ class BatchingWriter:
             for notice in conflict_notices(request, result):
                 self._session.output.warn(notice)
         return [
-            _to_error(result.status, method, connection.address) if result.status.code else result.receipt
+            to_api_error(result.status, method, connection.address) if result.status.code else result.receipt
             for result in results
         ]
 
@@ -202,7 +202,8 @@ def _get_node_name(request: Any) -> str:
     return f"nodes/{request.node_id}" if isinstance(request, node_pb2.CreateNodeRequest) else str(request.node.name)
 
 
-def _to_error(item_status: node_pb2.ItemStatus, method: str, address: str) -> ApiError:
+def to_api_error(item_status: node_pb2.ItemStatus, method: str, address: str) -> ApiError:
+    """Returns the error that a separate RPC for the item would have raised."""
     status = status_pb2.Status()
     status.details.add().Pack(error_details_pb2.ErrorInfo(reason=item_status.reason, metadata=item_status.metadata))
     code = _STATUS_CODES.get(item_status.code, StatusCode.UNKNOWN)

@@ -13,7 +13,7 @@ from souverix.cli.commands.declarations import read_declarations
 from souverix.cli.exit_codes import ExitCode
 from souverix.client.errors import BadInput
 from souverix.manual_changes import OWNER_LABEL
-from souverix.v1 import artifact_pb2, domain_pb2, node_pb2, policy_pb2, receipt_pb2, rollout_pb2
+from souverix.v1 import access_pb2, artifact_pb2, domain_pb2, graph_pb2, node_pb2, policy_pb2, receipt_pb2, rollout_pb2
 from tests.support.builders.components import app, running_app
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import ErrorReply, ScriptedController, ctl
@@ -196,6 +196,35 @@ async def test_files_without_an_owner_prune_nothing(
     assert "requires the files to declare an owner" in result.err
 
 
+async def test_a_controller_without_dry_runs_validates_policies_and_prunes_no_node(
+    serve: Serve, controller: ScriptedController, tmp_path: Path
+) -> None:
+    controller.on(policy_pb2.GetPolicyRequest, policy())
+    invalid = ErrorReply(grpc.StatusCode.INVALID_ARGUMENT, "spec.version is too long")
+    controller.on(policy_pb2.PreviewPolicyRequest, invalid, policy_pb2.PreviewPolicyResponse())
+    controller.on(policy_pb2.UpdatePolicyRequest, UPDATED)
+    for module, kinds in (
+        (access_pb2, "RoleBindings"),
+        (artifact_pb2, "Artifacts"),
+        (domain_pb2, "Domains"),
+        (graph_pb2, "Relationships"),
+        (policy_pb2, "Policies"),
+    ):
+        controller.on(getattr(module, f"List{kinds}Request"), getattr(module, f"List{kinds}Response")())
+    node = node_pb2.Node(name="nodes/n1", id="n1", spec={"labels": {OWNER_LABEL: "team"}})
+    controller.on(node_pb2.ListNodesRequest, node_pb2.ListNodesResponse(nodes=[node]))
+    fleet = write_documents(tmp_path, policy_document(version="v1"), {"owner": "team"})
+    command = ("apply", "--prune", "-f", fleet, "--server", await serve(controller))
+
+    rejection, result = await ctl(*command), await ctl(*command)
+
+    assert (rejection.exit_code, result.exit_code) == (ExitCode.USAGE, ExitCode.FAILED)
+    assert "policy a1/base is invalid: spec.version is too long" in rejection.err
+    assert "too old for a dry run" in result.err
+    assert "1 change applied" in result.err
+    assert "not applied: delete node n1\nerror: the node may be enrolled" in result.err
+
+
 async def test_a_node_in_another_domain_is_not_moved(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
@@ -204,7 +233,7 @@ async def test_a_node_in_another_domain_is_not_moved(
     fleet = write_documents(tmp_path, {"node": {"name": "n1", "domain": "a1"}})
     address = await serve(controller)
     shown = await ctl("diff", "-f", fleet, "--server", address)
-    assert shown.exit_code == ExitCode.DIFFERENT
+    assert shown.exit_code == ExitCode.FAILED
     assert "is in domain a2, but the file specifies a1" in shown.out
     printed = await ctl("diff", "-f", fleet, "-o", "json", "--server", address)
     (change,) = json.loads(printed.out)["changes"]
