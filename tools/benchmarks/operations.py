@@ -10,6 +10,7 @@
 - `round_trip`: a ping from the root, until a watch at the root shows its result.
 - `forwarded`: sequential `CreateNode` at the root, which forwards it to the zone, its master-of-record.
 - `apply`: the wall time of `souverixctl apply` for new nodes, and for policies that select them.
+- `diff`: the cost of `souverixctl diff` for 10,000 nodes and 1,000 changed policies, and its ratio to that for a tenth.
 
 CPU times and commits are per operation, and latencies are medians. CPU time counts until the root has every event and
 all controllers have saved their stores. Idle usage is not subtracted, because that would penalize a build that has
@@ -28,6 +29,7 @@ import uvloop
 import yaml
 
 from controller.readmodel.store.store import WRITE_INTERVAL_S
+from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import command_pb2, controller_pb2, node_pb2, policy_pb2
 from tools.benchmarks.client import CREATE_NODE, Answered, call_all, node_ids
 from tools.benchmarks.deployment import CALL_TIMEOUT_S, Deployment, cpu_s, create_deployment, used_cores
@@ -42,7 +44,7 @@ NODES = 10
 
 #: Parts that need a small zone come before those that add nodes. Parts that measure CPU time at the controllers come
 #: before those that leave background work behind.
-PARTS = ("idle", "ping", "cli", "sequential", "concurrent", "busy", "round_trip", "forwarded", "apply")
+PARTS = ("idle", "ping", "cli", "sequential", "concurrent", "busy", "round_trip", "forwarded", "apply", "diff")
 
 #: A multiple of the heartbeat interval, and of the intervals of the controller's frequent polls.
 IDLE_S = 30.0
@@ -56,6 +58,13 @@ SEQUENTIAL_WRITES = 400
 FORWARDED_WRITES = 100
 CONCURRENT_WRITES, CLIENTS = 1_000, 64
 APPLIED_NODES, APPLIED_POLICIES = 1_000, 100
+COMPARED_NODES, COMPARED_POLICIES = 10_000, 1_000
+
+#: Below this CPU usage, a controller has finished the background work of earlier writes.
+MAX_IDLE_CORES = 0.1
+
+#: The number of runs of `diff` at each size.
+DIFFS = 3
 
 #: Fewer writes, because a busy host can slow them tenfold.
 BUSY_WRITES, BUSY_PROCESSES = 512, 4
@@ -181,13 +190,38 @@ class Operations:
     def apply(self) -> Figures:
         """Applies one file, in which each policy selects an equal share of the new nodes."""
         file = self.deployment.directory / "fleet.yaml"
-        file.write_text(yaml.safe_dump_all(_fleet_documents()))
+        file.write_text(yaml.safe_dump_all(_fleet_documents("applied", APPLIED_NODES, APPLIED_POLICIES)))
         self._souverixctl.run(["apply", "--help"])  # Caches the bytecode.
         before = self._count_resources()
         applied = self._souverixctl.run(["apply", "--yes", "--file", str(file)])
         if (created := self._count_resources() - before) != APPLIED_NODES + APPLIED_POLICIES:
             raise RuntimeError(f"apply created {created} resources: {applied.output}")
         return {"s": applied.took_s, "client_cpu_s": applied.cpu_s}
+
+    def diff(self) -> Figures:
+        """Measures a tenth of the fleet before the rest exists. `cpu_s` is the sum for the client and the zone."""
+        small = self._measure_diff(COMPARED_NODES // 10, COMPARED_POLICIES // 10)
+        large = self._measure_diff(COMPARED_NODES, COMPARED_POLICIES)
+        ratios = {f"{name.removesuffix('_s')}_ratio": large[name] / small[name] for name in large}
+        return ratios | large | {f"tenth_{name}": value for name, value in small.items()}
+
+    def _measure_diff(self, nodes: int, policies: int) -> Figures:
+        """Applies a fleet, and returns the median cost of a `diff` that changes each of its policies."""
+        file, zone = self.deployment.directory / "fleet.yaml", self.deployment.controller(ZONE)
+        file.write_text(yaml.safe_dump_all(_fleet_documents("compared", nodes, policies)))
+        self._souverixctl.run(["apply", "--yes", "--file", str(file)])
+        self.deployment.wait_until_synced(ZONE, ROOT, TIMEOUT_S)
+        wait_until(lambda: used_cores([zone], SAVE_S)[0] < MAX_IDLE_CORES, "the zone is at rest", TIMEOUT_S)
+        file.write_text(yaml.safe_dump_all(_fleet_documents("compared", nodes, policies, port=5061)))
+        runs = []
+        for _ in range(DIFFS):
+            before_s = cpu_s(zone)
+            compared = self._souverixctl.run(["diff", "--file", str(file)], exit_code=ExitCode.DIFFERENT)
+            zone_s = cpu_s(zone) - before_s
+            if compared.output.count(f"plan: updates {nodes // policies} nodes") != policies:
+                raise RuntimeError(f"diff did not plan every policy: {compared.output[:1000]}")
+            runs.append({"cpu_s": compared.cpu_s + zone_s, "zone_cpu_s": zone_s, "wall_s": compared.took_s})
+        return {name: statistics.median(figures[name] for figures in runs) for name in runs[0]}
 
     @contextmanager
     def _measure_cost(self, operations: int) -> Iterator[Figures]:
@@ -248,14 +282,16 @@ def _wait_for_success(stub: Stub, command: str) -> None:
         raise RuntimeError(f"{command} did not succeed: {deliveries}")
 
 
-def _fleet_documents() -> Iterator[dict[str, Any]]:
-    for number in range(APPLIED_NODES):
-        tags = [f"group-{number % APPLIED_POLICIES}"]
+def _fleet_documents(prefix: str, nodes: int, policies: int, port: int = 5060) -> Iterator[dict[str, Any]]:
+    """Yields nodes, and policies that each select an equal share of them."""
+    for number in range(nodes):
+        tags = [f"{prefix}-{number * policies // nodes}"]
         spec: dict[str, Any] = {"kind": "NODE_KIND_EDGE", "labels": node_labels(number), "tags": tags}
-        yield {"node": {"name": f"nodes/applied-{number}", "domain": ZONE, "spec": spec}}
-    for number in range(APPLIED_POLICIES):
-        spec = {"tags": [f"group-{number}"], "components": {"gateway": {"configuration": {"port": 5000 + number}}}}
-        yield {"policy": {"name": f"domains/{ZONE}/policies/group-{number}", "spec": spec}}
+        yield {"node": {"name": f"nodes/{prefix}-{number}", "domain": ZONE, "spec": spec}}
+    for number in range(policies):
+        components = {"gateway": {"configuration": {"group": number, "port": port}}}
+        spec = {"tags": [f"{prefix}-{number}"], "components": components}
+        yield {"policy": {"name": f"domains/{ZONE}/policies/{prefix}-{number}", "spec": spec}}
 
 
 if __name__ == "__main__":

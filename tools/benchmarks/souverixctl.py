@@ -44,7 +44,9 @@ class Souverixctl:
             "SOUVERIX_TLS": context.tls,
         }
 
-    def run(self, arguments: Sequence[str], environment: Mapping[str, str] | None = None) -> Invocation:
+    def run(
+        self, arguments: Sequence[str], environment: Mapping[str, str] | None = None, *, exit_code: int = 0
+    ) -> Invocation:
         """Runs the program once. `environment` has additional variables."""
         before_cpu_s, began_s = _children_cpu_s(), time.perf_counter()
         done = subprocess.run(
@@ -55,7 +57,7 @@ class Souverixctl:
             text=True,
         )
         took_s = time.perf_counter() - began_s
-        if done.returncode:
+        if done.returncode != exit_code:
             raise RuntimeError(f"souverixctl {' '.join(arguments)} exited with code {done.returncode}: {done.stderr}")
         return Invocation(done.stdout, _children_cpu_s() - before_cpu_s, took_s)
 
