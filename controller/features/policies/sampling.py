@@ -106,10 +106,14 @@ class CandidateNodes(NodeSampler):
         self, state: FederationState, nodes: LiveColumns, history: PolicyHistory, edited_policy: PolicyAtRevision | None
     ) -> None:
         super().__init__(state, nodes, history.owner)
+        encoded_name = history.name.encode()
+
+        def has_status(statuses: bytes) -> bool:
+            # The name appears literally, so most values need no decoding.
+            return encoded_name in statuses and parse_policy_status(statuses, history.name) is not None
+
         # A node can still pin a revision that has been pruned from the history.
-        is_selected = self._is_outdated | self._where(
-            "policy_statuses", lambda policy_statuses: parse_policy_status(policy_statuses, history.name) is not None
-        )
+        is_selected = self._is_outdated | self._where("policy_statuses", has_status)
         specs = [revision.spec for revision in history.revisions if not revision.is_deletion]
         specs += [edited_policy.spec] if edited_policy else []
         for tags in {frozenset(spec.tags) for spec in specs}:
