@@ -29,6 +29,7 @@ from souverix.cli.commands.fleet_changes import (
 )
 from souverix.cli.commands.fleet_dry_run import dry_run
 from souverix.cli.commands.fleet_rollouts import find_prune_blockers, find_unfinished_rollouts
+from souverix.cli.commands.hidden_values import fetch_hidden_values, show_hidden_values
 from souverix.cli.commands.node_batches import BatchingWriter
 from souverix.cli.commands.supply.artifacts import ARTIFACTS
 from souverix.cli.confirmation import MAX_NODES_WITHOUT_PROMPT, confirm, yes_option
@@ -45,7 +46,7 @@ from souverix.client.rollouts import describe_not_updated, is_rollout_stopped
 from souverix.formatting import enum_field_name, format_count
 from souverix.manual_changes import APPLY_CLIENT, TAKE_OVER_CLIENT
 from souverix.settings.options import combined, option
-from souverix.v1 import receipt_pb2, rollout_pb2
+from souverix.v1 import policy_pb2, receipt_pb2, rollout_pb2
 
 #: Maximum printed length of a value, in characters. Certificates and signatures are longer.
 MAX_VALUE_LENGTH = 120
@@ -99,6 +100,8 @@ def diff(session: Session, paths: Sequence[Path], prune: bool, take_over: bool, 
     but a rollout is paused or aborted. It is 2 if a file is invalid, and 1 if `apply` would refuse a change for another
     reason than a manual change.
 
+    Values that an unmanaged policy or node override hides are listed too. If nothing else differs, the exit code is 14.
+
     \b
     souverixctl diff -f fleet/
     """
@@ -106,7 +109,8 @@ def diff(session: Session, paths: Sequence[Path], prune: bool, take_over: bool, 
     plan = plan_changes(session, owner, declarations, prune=prune, take_over=take_over)
     with audit_reason("", TAKE_OVER_CLIENT if take_over else APPLY_CLIENT):
         plan = dry_run(session, plan, thorough=thorough)
-    rollouts = _show_plan(session, declarations, plan)
+    hidden = fetch_hidden_values(session, owner, declarations)
+    rollouts = _show_plan(session, declarations, plan, hidden)
     if errors := [change.error for change in plan.changes if change.error and not _is_manual_change(change.error)]:
         summary = f"{len(errors)} of {format_count(len(plan.changes), 'change')} cannot be applied"
         raise ClientError(summary, errors[0].next_step)
@@ -114,6 +118,8 @@ def diff(session: Session, paths: Sequence[Path], prune: bool, take_over: bool, 
         raise click.exceptions.Exit(ExitCode.DIFFERENT)
     if any(map(is_rollout_stopped, rollouts)):
         raise click.exceptions.Exit(ExitCode.STOPPED)
+    if hidden.hidden_value_count:
+        raise click.exceptions.Exit(ExitCode.HIDDEN)
 
 
 @click.command("apply", cls=Verb)
@@ -318,7 +324,12 @@ def export(session: Session, directory: Path, domain: str | None, include_subtre
         )
 
 
-def _show_plan(session: Session, declarations: Sequence[Declaration], plan: Plan) -> list[rollout_pb2.Rollout]:
+def _show_plan(
+    session: Session,
+    declarations: Sequence[Declaration],
+    plan: Plan,
+    hidden: policy_pb2.FindHiddenValuesResponse | None = None,
+) -> list[rollout_pb2.Rollout]:
     """Prints a plan. Also prints and returns the unfinished rollouts of unchanged policies."""
     output, changes, documents = session.output, plan.changes, []
     skips_pruning = _has_refused_change(changes)
@@ -338,17 +349,29 @@ def _show_plan(session: Session, declarations: Sequence[Declaration], plan: Plan
         output.note(f"you cannot apply {len(denied)} of {count} here, such as {denied[0].subject}: {denied[0].denial}")
     rollouts = find_unfinished_rollouts(session, declarations, changes)
     if not output.is_table:
+        hidden_fields = as_document(hidden) if hidden is not None and hidden.hidden_value_count else {}
         conflicts = [{"resource": subject, "description": text} for subject, text in plan.conflicts.items()]
-        output.document({"changes": documents, "conflicts": conflicts, "rollouts": list(map(as_document, rollouts))})
+        output.document(
+            {
+                "changes": documents,
+                "conflicts": conflicts,
+                "rollouts": list(map(as_document, rollouts)),
+                **hidden_fields,
+            }
+        )
         return rollouts
     for subject, description in plan.conflicts.items():
         output.line(styled(f"! {subject}: {description}", "yellow"))
     for rollout in rollouts:
         output.line(styled(f"! policy {scoped_id(rollout)}: {_describe_rollout(rollout)}", "yellow"))
+    if hidden is not None:
+        show_hidden_values(session, hidden)
     if counts := Counter(change.action for change in changes):
         output.note(", ".join(f"{number} to {action}" for action, number in counts.items()))
     elif plan.conflicts:
         output.note("nothing to apply; see `get conflicts --open`")
+    elif hidden is not None and hidden.hidden_value_count:
+        output.note("nothing to apply, but some nodes do not get the values in the files")
     else:
         output.note("nothing to apply; see `rollout status`" if rollouts else "no changes: the fleet matches the files")
     return rollouts
