@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from souverix.v1 import drift_pb2
+from souverix.v1 import drift_pb2, node_pb2
 from tests.fleet.fleet import Controller
 from tests.fleet.sites import RESTART_S, Daemon, Sites
 from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
@@ -297,6 +297,19 @@ def test_the_step_of_another_policy_does_not_deliver_a_braked_change(sites: Site
     sites.wait(120)
 
     assert "2.0-bad" not in late.versions
+
+
+def test_a_failed_node_gets_no_step_that_the_brake_would_withdraw(sites: Sites) -> None:
+    """The step would give the node another spec than the one that has failed, but with the same bad version."""
+    root = sites.fleet.root
+    early, _ = brake_a_release(sites)
+
+    sites.ctl("create policy global/routes --config sip:route=new --max-unavailable 3 --soak-time 10s --yes")
+    sites.wait(30)
+
+    for node in early:
+        assert not root.api.ListEvents(node_pb2.ListEventsRequest(node=node.name, aspects=["node_assignment"])).events
+        assert find_wait(root, node, drift_pb2.WAIT_REASON_BRAKE)
 
 
 def test_a_brake_holds_a_node_that_already_has_the_values_of_the_newest_policy(sites: Sites) -> None:

@@ -16,7 +16,7 @@ A new revision of either policy is a new change, so a fix is offered whichever p
     ... but the node's override for the component is newer than either        nothing
 """
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from controller.fleet.assignment.assigned import AssignedNode
@@ -65,15 +65,18 @@ def has_failed_edit(report: LatestReport) -> bool:
     )
 
 
-def find_attributed_policy(node: AssignedNode, name: str) -> str:
-    """Returns the unstaged policy to which the change of a component is attributed, or an empty string."""
+def find_attributed_policy(node: AssignedNode, name: str, pins: Mapping[str, str]) -> str:
+    """Returns the unstaged policy to which the change of a component is attributed, or an empty string.
+
+    `pins` are the revisions that the node is about to get instead of its pinned ones.
+    """
     histories = node.assignments.histories
     candidates = sorted(
         (history.baseline.time_ms, policy)
         for policy, history in histories.items()
         if history.baseline and node.pinned_revision(policy) == history.baseline.id
     )
-    return next((policy for _, policy in reversed(candidates) if list_other_specs(node, policy, name, {})), "")
+    return next((policy for _, policy in reversed(candidates) if list_other_specs(node, policy, name, pins)), "")
 
 
 def iter_attempts(node: AssignedNode, down_before: Collection[str]) -> Iterator[Attempt]:
@@ -89,7 +92,7 @@ def iter_attempts(node: AssignedNode, down_before: Collection[str]) -> Iterator[
         is_postponed = update.state == node_pb2.UPDATE_STATE_STAGING and state.drain.reason
         if expected is None or is_postponed or not matches(expected, update.version, update.config_hash):
             continue
-        brake = node.assignments.brakes.get(find_attributed_policy(node, state.name))
+        brake = node.assignments.brakes.get(find_attributed_policy(node, state.name, {}))
         if brake is None or brake.engaged_ms is not None:
             continue
         # A component that has reached its spec before is only being repaired or restarted.

@@ -228,7 +228,9 @@ def check_brake(case: Case) -> Iterator[Wait]:
     node, change, assignments = case.node, case.change, case.node.assignments
     if not assignments.engaged_brakes.keys() - {change.source}:
         return
+    # A step must get the same answer before and after it is recorded, or it would be withdrawn again and again.
     pins = {change.source: change.revision} if case.is_next_step else {}
+    rendered = node.render(node.merge_with(pins))
     # The failing value can come from another policy than the one to which the change is attributed.
     lacking_names = {
         name
@@ -239,8 +241,9 @@ def check_brake(case: Case) -> Iterator[Wait]:
     for policy, brake in assignments.engaged_brakes.items():
         names = [
             expected.name
-            for expected in node.expected_components(node.rendered, lacking_names)
-            if find_attributed_policy(node, expected.name) == policy and not node.report.has_failed_to_reach(expected)
+            for expected in node.expected_components(rendered, lacking_names)
+            if find_attributed_policy(node, expected.name, pins) == policy
+            and not node.report.has_failed_to_reach(expected)
         ]
         message = f"{policy} is braked in {brake.domain}: "
         message += brake.reason if brake.domain == node.domain else "it has failed on most nodes that tried it"
