@@ -319,7 +319,10 @@ class _StepTracker:
     def _observe_offline_drain(self, step: Step, link: connectivity_pb2.LinkState) -> StepObservation | None:
         """Times out a draining node that stays offline, because its update may have started and brought it down."""
         limits = get_limits(step, self._node.assignments)
-        offline_ms = max(link.since.ToMilliseconds(), step.update_time.ToMilliseconds())
+        offline_ms = step.update_time.ToMilliseconds()
+        # A time in the future comes from a clock that was ahead.
+        if (since_ms := link.since.ToMilliseconds()) <= self._now_ms + MAX_AHEAD_MS:
+            offline_ms = max(offline_ms, since_ms)
         overdue_ms = offline_ms + limits.timeout_ms + limits.soak_ms
         self._deadlines_ms.append(overdue_ms)
         return StepObservation.OVERDUE if self._now_ms >= overdue_ms else None

@@ -294,3 +294,20 @@ def test_a_component_that_rolled_back_with_another_waits_until_that_one_works(
     site.write_report(actual)
 
     assert site.node.awaits_retry(name_of("base")) is needs_step
+
+
+def test_a_draining_node_times_out_although_a_clock_that_was_ahead_has_recorded_its_disconnect() -> None:
+    site = site_during_update()
+    actual = node_pb2.ActualState()
+    actual.CopyFrom(site.node.report.actual)
+    actual.components[0].drain.reason = "2 calls"
+    actual.components[0].updates.add(state=node_pb2.UPDATE_STATE_STAGING, attempt=site.sent().terms.attempt)
+    site.write_report(actual)
+    site.follow()
+    assert site.state() is StepPhase.DRAINING
+
+    since = timestamp(site.root.now_ms + 10 * DAY_MS)
+    site.write(LINK_STATE, connectivity_pb2.LinkState(mode="CONNECTIVITY_MODE_DISCONNECTED", since=since))
+    site.follow(DAY_MS)
+
+    assert site.state() is StepPhase.SILENT
