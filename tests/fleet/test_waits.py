@@ -7,7 +7,7 @@ import pytest
 from souverix.v1.drift_pb2 import DELAY_REASON_HELD
 from tests.fleet.backlogs import disconnect, sync_until_withdrawal, use_small_batches
 from tests.fleet.console import console_page
-from tests.fleet.sites import Sites, Strategy, format_window
+from tests.fleet.sites import Daemon, Sites, Strategy, format_window
 from tests.process.console.consoles import visible_text
 
 STRATEGY = {"maxUnavailable": 2, "soakTime": "10s"}
@@ -258,3 +258,29 @@ def test_the_end_of_a_soak_is_shown_once(sites: Sites) -> None:
     assert line.count("until") == 1
     page = visible_text(console_page(sites.fleet, "/nodes/n1"))
     assert re.findall("lasts until|Until", page) == ["lasts until"]
+
+
+def fail_the_canarys_soak(sites: Sites) -> tuple[Daemon, Daemon]:
+    """Returns the canary, which has rolled back, and a node in the next wave."""
+    canary, other = sites.add_node("n1"), sites.add_node("n2")
+    sites.push("2.0", {"maxUnavailable": 1, "soakTime": "120s", "waves": [{"nodeFilter": "id = n1"}]}, port=1)
+    sites.wait_until(lambda: canary.version == "2.0" and canary.is_up)
+    sites.wait(20)
+    canary.crashes_on = "2.0"
+    sites.wait_until(lambda: canary.version == "1.0" and sites.get_state() == "PAUSED")
+    sites.wait(30)
+    canary.crashes_on = "bad"
+    return canary, other
+
+
+@pytest.mark.parametrize(("name", "reason"), [("n1", "FAILURE"), ("n2", "PAUSE")])
+def test_the_remedy_for_a_failed_soak_tests_the_canary_again(sites: Sites, name: str, reason: str) -> None:
+    canary, other = fail_the_canarys_soak(sites)
+
+    summary = sites.ctl(f"describe node {name} --summary").out
+
+    assert re.findall(r"^waiting: +(\w+).* failed", summary, re.MULTILINE) == [reason]
+    (remedy,) = list_remedies(summary)
+    sites.ctl(remedy)
+    sites.wait_until(lambda: other.version == "2.0", timeout_s=300)
+    assert canary.versions == ["2.0", "1.0", "2.0"]

@@ -363,3 +363,18 @@ def test_a_node_that_has_rolled_back_is_not_downgraded_by_a_site_that_lags(sites
     sites.wait(60)
 
     assert "1.0" not in node.versions
+
+
+def test_an_abort_after_a_promotion_interrupts_the_soak_of_the_promoted_revision(sites: Sites) -> None:
+    """The promotion is a new revision, but the node still soaks the update of the earlier one."""
+    canary, _ = sites.add_node("n1"), sites.add_node("n2")
+    strategy = {"maxUnavailable": 1, "soakTime": "3600s", "waves": [{"nodeFilter": "id = n1"}]}
+    sites.push("1.0", None)
+    sites.push("2.0", strategy)
+    sites.wait_until(lambda: canary.version == "2.0" and canary.is_up)
+    sites.ctl("rollout promote global/sip --reason urgent")
+    sites.wait(10)
+
+    sites.ctl("rollout abort global/sip --reason broken")
+
+    sites.wait_until(lambda: canary.version == "1.0", timeout_s=40)

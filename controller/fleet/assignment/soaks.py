@@ -263,9 +263,13 @@ def _interrupts(node: AssignedNode, step: Step, attempt: str, now_ms: int) -> bo
     if not step.interrupts_soak:
         return False
     source, revision_id = parse_attempt(attempt)
-    if source != step.source or node.assignments.revision(source, revision_id) is None:
+    if source != step.source or (soaking := node.assignments.revision(source, revision_id)) is None:
         return True
-    return may_interrupt(node.state_view, node.assignments.histories[source], revision_id, step.revision, now_ms)
+    # A rollback can be from a later revision with the same content, such as a promotion.
+    history, target = node.assignments.histories[source], node.assignments.revision(source, step.revision)
+    if target is None or history.is_older(target, soaking):
+        return True
+    return may_interrupt(node.state_view, history, revision_id, step.revision, now_ms)
 
 
 def _cannot_wait(node: AssignedNode, soak: Soak, now_ms: int) -> bool:

@@ -37,6 +37,7 @@ from controller.fleet.gate.lagging_sites import iter_outdated_specs
 from controller.fleet.lifecycle.stages import ISOLATED, MAINTENANCE, LifecycleStage
 from controller.fleet.revisions.decisions import DecisionLog
 from controller.fleet.revisions.holds import is_manual
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.exceptions import get_excepted_groups
 from controller.fleet.rollouts.jobs import why_revoked, why_unapproved, why_unsupported
 from controller.fleet.state_view import committed_state, optional_ms
@@ -217,9 +218,14 @@ def _build_stop_wait(case: Case, reason: drift_pb2.WaitReason, decisions: Decisi
     if stop.is_local:
         message += f" in {stop.domain}"
         message += f": {stop.reason}" if stop.reason and stop.domain == case.node.domain else ""
+    _, owner, subject = (policy or case.change.source).split("/", 2)
+    record = DomainRollout(stop.domain, owner, subject).key_in(stop.domain).read(case.node.state_view)
+    # A resume would accept the failures, and still not start a wave whose canary has failed.
+    if has_failed := not is_manual(stop) and record is not None and record.failures > 0:
+        message += "" if stop.is_local and stop.domain == case.node.domain else " because nodes have failed"
     options = ("--in", stop.domain) if stop.is_local else ()
-    remedy = case.format_rollout_command("retry" if stop.abort else "resume", *options, source=policy)
-    domain = stop.domain if stop.is_local else (policy or case.change.source).split("/")[1]
+    remedy = case.format_rollout_command("retry" if stop.abort or has_failed else "resume", *options, source=policy)
+    domain = stop.domain if stop.is_local else owner
     return Wait(reason, message, author=stop.principal if is_manual(stop) else "", author_domain=domain, remedy=remedy)
 
 

@@ -101,9 +101,12 @@ def build_wait_messages(
 
 
 def _iter_spec_changes(node: AssignedNode, gate: Gate) -> Iterator[PendingChange]:
-    """Yields the open steps and the edits, without the components that have nothing left to change."""
+    """Yields the open steps and the edits, without the components that have nothing left to change.
+
+    A component whose soak has failed is included, although it has applied its spec once.
+    """
     guarded_names = node.rendered.guarded.keys()
-    for change in iter_spec_changes(node, gate.now_ms, guarded_names):
+    for change in iter_spec_changes(node, gate.now_ms, (*guarded_names, *find_failed_components(node))):
         names = set(change.components or ())
         if change.stage is not Stage.RECORDED:
             names = find_differing_components(node, names) | (names & guarded_names)

@@ -103,7 +103,7 @@ RULES: Final[dict[drift_pb2.WaitReason, Rule]] = {
         Stage.RECORDED,
         StepEffect.WITHDRAWS,
         "The rollout or unstaged policy is paused, or awaits the revision that merges concurrent edits.",
-        "`rollout resume`, or that revision",
+        "`rollout resume`, `rollout retry` after failures, or that revision",
         (aspects.DESIRED_STATE, aspects.ACTUAL_STATE),
         _DECISIONS,
     ),
