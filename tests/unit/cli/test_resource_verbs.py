@@ -45,6 +45,8 @@ async def test_singleton_resource_is_identified_by_its_domain(
         result = await ctl("set", "supply-policy", "a1", *change, "--server", address)
         assert result.exit_code == ExitCode.OK, result.err
     whole, part = controller.requests(artifact_pb2.UpdateSupplyPolicyRequest)
-    assert (whole.policy, list(whole.update_mask.paths)) == (held, ["spec"])
+    assert whole.policy == held
+    assert {"spec.signers", "spec.closed"} <= set(whole.update_mask.paths)
+    assert "spec.enforcement" not in whole.update_mask.paths
     assert part.policy.spec.enforcement == artifact_pb2.ENFORCEMENT_MODE_ENFORCE
     assert list(part.update_mask.paths) == ["spec.enforcement"]

@@ -158,5 +158,5 @@ async def test_an_error_in_a_document_does_not_show_its_secrets(tmp_path: Path) 
     given = ("--config-file", str(tmp_path / "n1.yaml"), "--server", "127.0.0.1:1")
     result = await ctl("set", "desired-state", "n1", *given)
     assert result.exit_code == ExitCode.USAGE
-    assert "line 1, column" in result.err
+    assert "line 1: not valid YAML" in result.err
     assert "horse" not in result.err

@@ -154,7 +154,11 @@ def test_agent_receives_the_irreversible_versions() -> None:
 def test_values_without_a_version_are_accepted_only_if_none_was_ever_declared(was_declared: bool) -> None:
     site = site_with_drift_correction({"sip": component_spec("1.0", password="secret")})
     site.edit({"sip": component_spec(port=1)}, "site", strategy=None)
-    site.report({"sip": component_spec("1.0", password="secret", port=1)}, declared=was_declared)
+    site.report({"sip": component_spec("1.0", password="secret", port=1)})
+    actual = node_pb2.ActualState()
+    actual.CopyFrom(site.node.report.actual)
+    actual.components[0].version_was_declared = was_declared
+    site.write_report(actual)
     site.edit(None)
     site.step()
     assert site.delivered() == ({} if was_declared else {"sip": component_spec(port=1)})
