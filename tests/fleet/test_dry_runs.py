@@ -6,6 +6,8 @@ from typing import Any
 import pytest
 
 from controller.features.dry_runs import api
+from federation.rules.keys import KEY_SUPERSEDED
+from federation.writes import proposal
 from souverix.cli.commands import fleet_dry_run
 from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import access_pb2, domain_pb2, dry_run_pb2, graph_pb2, node_pb2, policy_pb2
@@ -238,3 +240,10 @@ def test_a_dry_run_rejects_other_requests_and_limits_its_size(fleet: Fleet, monk
 
     monkeypatch.setattr(api, "MAX_DRY_RUN_BYTES", 1000)
     assert "several parts" in fleet.root.ctl("diff -f", write(fleet, SITE), code=ExitCode.USAGE).err
+
+
+def test_a_controller_that_cannot_sign_plans_an_artifact(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    file = write(fleet, f"artifact: {{name: global/sip, spec: {{{RELEASE}, digest: '{DIGEST}'}}}}")
+    monkeypatch.setattr(proposal, "blocked_reason", lambda *_: KEY_SUPERSEDED)
+
+    assert "you cannot apply 1 of 1 change here" in fleet.root.ctl("diff -f", file, code=ExitCode.DIFFERENT).err

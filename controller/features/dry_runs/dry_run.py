@@ -182,6 +182,7 @@ class DryRun:
                 continue
             proposal, verifier = self._unrestricted.writer.propose(), self._host.get(ArtifactVerifier).with_state(state)
             verdict = await verifier.compute_verdict(domain, spec, proposal.wall_ms, subject=subject)
+            proposal.signing_blocked = ""  # The artifact's write has already reported that as a denial.
             start = proposal.mark()
             proposal.write(domain, subject, aspects.ARTIFACT_VERDICT, verdict, principal=verifier.principal)
             state.assume(proposal.drafts_since(start))
