@@ -103,3 +103,15 @@ def test_the_console_of_the_first_release_can_look_up_any_search_term(fleet: Fle
     request = node_pb2.ListNodesRequest(filter='id = "site=oslo"', page_size=1)
 
     assert not fleet.root.api.ListNodes(request, metadata=[("souverix-client", "console")]).nodes
+
+
+def test_a_stored_value_of_one_node_does_not_hide_an_invalid_value_of_the_next(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    with monkeypatch.context() as patch:
+        as_first_release(patch)
+        fleet.root.ctl("create node n1 --tag radio,lab")
+    file = tmp_path / "fleet.yaml"
+    file.write_text("node: {name: n1, spec: {tags: ['radio,lab', new]}}\n---\nnode: {name: n2, spec: {tags: ['a,b']}}")
+
+    assert "node n2 is invalid" in fleet.root.ctl("diff -f", file, code=ExitCode.USAGE).err

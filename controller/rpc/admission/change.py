@@ -58,7 +58,7 @@ class RecordChange[B = Any](NamedTuple):
     authorizer: Authorizer
     #: The node index, which reflects committed changes only.
     nodes: LiveColumns
-    #: The per-request cache for `memoize`.
+    #: The cache for `memoize`.
     computed: dict[Hashable, Any]
     #: The rejection reason for each release reviewed during this request, or "" if the release passed.
     reviews: Mapping[ReviewedRelease, str]
@@ -96,7 +96,10 @@ class RecordChange[B = Any](NamedTuple):
             self.authorizer.require(role, f"{method_for_request(self.request)} ({action})", self.caller, domain)
 
     def memoize[T](self, key: Hashable, compute: Callable[[], T]) -> T:
-        """Returns the result of `compute`, cached under `key` for this request and all of its batch items."""
+        """Returns the result of `compute`, cached under `key` for this request and all of its batch items.
+
+        In a dry run, consecutive requests for nodes share the cache, so the result must not depend on the request.
+        """
         if key not in self.computed:
             self.computed[key] = compute()
         value: T = self.computed[key]

@@ -26,11 +26,21 @@ def check_new_values(change: RecordChange) -> None:
     """Raises `InvalidField` if the request adds an invalid value to the record."""
     if change.new is None or not (invalid_values := dict(_iter_invalid_values(change.new))):
         return
-    requested = change.memoize(_InvalidValue, lambda: dict(_iter_invalid_values(change.request)))
+    requested = _find_requested_values(change)
     stored = {} if change.old is None else dict(_iter_invalid_values(change.old))
     for value, path in invalid_values.items():
         if value in requested and value not in stored:
             raise InvalidField(_PREFIXES.get(change.key.aspect, "spec.") + path, f"is invalid: {value.problem}")
+
+
+def _find_requested_values(change: RecordChange) -> set[_InvalidValue]:
+    """Returns the invalid values in the request, which is read once for all items of a batch."""
+    values: set[_InvalidValue]
+    request, values = change.computed.get(_InvalidValue, (None, set()))
+    if request is not change.request:
+        values = {value for value, _ in _iter_invalid_values(change.request)}
+        change.computed[_InvalidValue] = change.request, values
+    return values
 
 
 def _find_filter_problem(text: str) -> str:
