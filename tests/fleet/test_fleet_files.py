@@ -211,3 +211,14 @@ def test_an_artifact_that_is_in_use_does_not_stop_other_prunes(fleet: Fleet) -> 
     assert "is in use" in plan
     assert "not pruned" not in plan
     assert "1 change applied" in ctl("apply --prune --yes -f", commit(fleet), code=ExitCode.FAILED).err
+
+
+def test_a_domain_is_not_pruned_while_the_files_declare_resources_in_it(fleet: Fleet) -> None:
+    ctl, policy = fleet.root.ctl, "policy: {name: site/base, spec: {components: {sip: {targetVersion: '1.0'}}}}"
+    ctl("apply --yes -f", commit(fleet, "domain: {name: site, spec: {parent: global}}", policy))
+    file = commit(fleet, policy)
+
+    refusal = ctl("apply --prune --yes -f", file, code=ExitCode.FAILED).err
+
+    assert f"{file}, document 3 still declares policy site/base" in refusal
+    assert "no changes" in ctl("diff -f", file).err

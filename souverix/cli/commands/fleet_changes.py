@@ -347,6 +347,11 @@ def _plan_prunes(session: Session, owner: str, declarations: Sequence[Declaratio
     """Returns the deletions of the owner's resources that are no longer declared. Raises ApiError."""
     changes = []
     names = {declaration.resource.name for declaration in declarations}
+    contents = {
+        "/".join(declaration.resource.name.split("/")[:2]): declaration
+        for declaration in declarations
+        if declaration.kind not in (DOMAINS, NODES)  # The controller refuses to delete a domain that has these.
+    }
     owner_filter = f'labels."{OWNER_LABEL}" = {json.dumps(owner, ensure_ascii=False)}'
     for kind in reversed([candidate for candidate in KINDS.values() if candidate not in SINGLETON_KINDS]):
         # Domains are listed parents first, but must be deleted children first.
@@ -356,12 +361,24 @@ def _plan_prunes(session: Session, owner: str, declarations: Sequence[Declaratio
             if get_owner(resource) == owner and resource.name not in names
         ]
         if kind is DOMAINS:
-            prunes = list(map(_protect_controller, prunes))
+            prunes = [_protect_controller(_protect_contents(prune, contents)) for prune in prunes]
         elif kind is POLICIES:
             prunes = [replace(prune, active_specs=_fetch_active_specs(session, prune.before)) for prune in prunes]
             prunes.sort(key=partial(list_precedences, depths=fetch_domain_depths(session)))
         changes += prunes
     return changes
+
+
+def _protect_contents(prune: ResourceChange, contents: Mapping[str, Declaration]) -> ResourceChange:
+    """Blocks the deletion of a domain that would take a declared resource with it. `contents` is by domain name."""
+    if (declaration := contents.get(prune.name)) is None:
+        return prune
+    resource = f"{declaration.kind.noun} {options.short_name(declaration.resource.name)}"
+    blocker = BadInput(
+        f"{declaration.location} still declares {resource}, which is in {prune.subject}",
+        "declare the domain in the files again, or remove its resources too",
+    )
+    return replace(prune, blocker=blocker)
 
 
 def _protect_controller(prune: ResourceChange) -> ResourceChange:
