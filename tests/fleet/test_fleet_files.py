@@ -11,6 +11,7 @@ from souverix.cli.exit_codes import ExitCode
 from souverix.client.errors import ClientError
 from tests.fleet.fleet import Fleet
 from tests.fleet.partitions import partitioned
+from tests.fleet.sites import Sites
 
 
 def export_another_federation(fleet: Fleet, directory: Path) -> None:
@@ -222,3 +223,18 @@ def test_a_domain_is_not_pruned_while_the_files_declare_resources_in_it(fleet: F
 
     assert f"{file}, document 3 still declares policy site/base" in refusal
     assert "no changes" in ctl("diff -f", file).err
+
+
+def test_an_artifact_that_waits_for_a_deferred_prune_is_no_failure(sites: Sites) -> None:
+    fleet, ctl = sites.fleet, sites.fleet.root.ctl
+    release = f"kind: ARTIFACT_KIND_PACKAGE, component: sip, version: '1.0', digest: 'sha256:{'0' * 64}'"
+    old = "policy: {name: global/old, spec: {components: {sip: {targetVersion: '1.0'}}}}"
+    new = "policy: {name: global/new, spec: {components: {sip: {targetVersion: '2.0'}}, strategy: {soakTime: 600s}}}"
+    sites.add_node("n1")
+    ctl("apply --yes -f", commit(fleet, f"artifact: {{name: global/sip, spec: {{{release}}}}}", old))
+    sites.wait(10)
+
+    ctl("diff --prune -f", commit(fleet, new), code=ExitCode.DIFFERENT)
+    warnings = ctl("apply --prune --yes -f", commit(fleet, new)).err
+
+    assert "artifact global/sip: waiting to prune until global/old is complete" in warnings

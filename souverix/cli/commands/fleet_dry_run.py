@@ -11,6 +11,7 @@ from souverix.cli.commands.fleet.policies import POLICIES
 from souverix.cli.commands.fleet_changes import Plan, ResourceChange, list_steps
 from souverix.cli.commands.fleet_rollouts import find_prune_blockers
 from souverix.cli.commands.node_batches import to_api_error
+from souverix.cli.commands.supply.artifacts import ARTIFACTS
 from souverix.cli.session import Session
 from souverix.client import StatusCode
 from souverix.client.errors import ApiError, BadInput
@@ -56,6 +57,11 @@ def dry_run(session: Session, plan: Plan, *, thorough: bool = False) -> Plan:
         outcomes = defaultdict(list)
         for (change, _), outcome in zip(steps, all_outcomes, strict=True):
             outcomes[change.name].append(outcome)
+        # Nodes run a release until the deferred prune of its policy has rolled out, which a dry run cannot simulate.
+        deferred = {change.name for change in changes if change.prune_blockers}
+        for change in changes:
+            if change.kind is ARTIFACTS and not deferred.isdisjoint(change.prune_blockers):
+                del outcomes[change.name]
         changes = [_add_outcomes(session, change, outcomes[change.name]) for change in changes]
     _reject_invalid(changes)
     # The controller can store a value that differs from the file's, but equals the current one.
