@@ -112,6 +112,7 @@ def test_files_with_equivalent_values_converge(fleet: Fleet) -> None:
         fleet,
         "domain: {name: site, spec: {parent: domains/global, conflictStrategy: null}}",
         "node: {name: n1, domain: domains/global}",
+        "node: {name: n2, domain: null}",
         "relationship: {name: global/r, spec: {fromNode: nodes/n1, toDomain: domains/site, type: EDGE_TYPE_MEDIA}}",
     )
     ctl("apply --yes -f", file)

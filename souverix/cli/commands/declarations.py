@@ -221,6 +221,8 @@ def parse_declaration(document: Mapping[str, Any], location: Location) -> Declar
     field_mask = FieldMask(paths=[path for path in paths if path.partition(".")[0] in _declarable_fields(kind)])
     if kind is DOMAINS:
         field_mask.paths.extend(iter_controller_paths(content, resource))
+    if "domain" in field_mask.paths and not resource.domain:  # A node always has a domain, so this means the default.
+        field_mask.paths.remove("domain")
     names_to_ids(resource)
     return Declaration(kind, resource, field_mask, location)
 
