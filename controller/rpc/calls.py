@@ -184,7 +184,10 @@ def _defer_parse_errors(deserialize: Callable[[bytes], Any]) -> Callable[[bytes]
 
 
 def validate_request(request: Any) -> None:
-    """Rejects unparsable requests, unknown fields and invalid times, and converts resource names to plain IDs."""
+    """Converts a request's resource names to plain IDs.
+
+    Raises `ServiceError` or `InvalidWrite` if the request is unparsable, or has an unknown field or an invalid time.
+    """
     if isinstance(request, _MalformedRequest):
         raise _build_malformed_request_error()
     if isinstance(request, Message):

@@ -33,7 +33,7 @@ class EditSequence:
     async def preview(
         self, request: Any, awaited_policies: Iterable[str], *, is_accepted: bool, is_thorough: bool
     ) -> policy_pb2.PreviewPolicyResponse | None:
-        """Previews a request that has just been run on `written`. Raises the errors of PreviewPolicy.
+        """Previews a request that has just been run on `written`. Raises `AccessDenied` and `InvalidWrite`.
 
         Returns None for a policy in a new domain, which has no nodes yet.
 
