@@ -16,7 +16,7 @@ from souverix.client.reasons import AUDIT_METADATA
 from souverix.formatting import parse_duration_ms
 from souverix.inputs.secrets import decode_token
 from souverix.inputs.text import InputError
-from souverix.inputs.toml import parse_toml
+lazy from souverix.inputs.toml import parse_toml
 
 #: The environment variable that overrides the contexts file path, and the default path.
 CONTEXTS_VARIABLE = "SOUVERIX_CONTEXTS"

@@ -1,10 +1,8 @@
 """Parses TOML: configuration files, contexts, release manifests, script declarations and pins."""
 
+import tomllib  # Not lazy, because a confined template process cannot import anything.
 from pathlib import Path
 from typing import Any
-
-# Imported lazily: the CLI needs no contexts file if an option or variable sets the server.
-lazy import tomllib
 
 from souverix.inputs.text import MAX_INPUT_BYTES, InputError, check_size, decode_text, describe_character
 

@@ -50,7 +50,9 @@ def test_resource_files_match_the_federation_and_their_secrets_apply(recording: 
     fleet.launch(root := fleet.root)
     root.ctl("delete node unexported")
 
-    root.ctl("diff -f", recording / "kept/resources")
+    # The recorded federation has an open conflict, which is the only difference.
+    plan = root.ctl("diff -o json -f", recording / "kept/resources", code=9).json
+    assert (plan["changes"], [conflict["resource"] for conflict in plan["conflicts"]]) == ([], ["node edge-1"])
     root.ctl("apply --yes -f", recording / "kept/secrets.yaml")
 
     assert "token" in root.ctl("get secrets").out

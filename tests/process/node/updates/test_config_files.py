@@ -213,7 +213,7 @@ def test_no_file_is_written_outside_of_the_directory_or_over_a_program(host: Hos
 @pytest.mark.parametrize(
     ("manifest", "cause"),
     [
-        ("validate = ", "souverix.toml: Invalid value"),
+        ("validate = ", "souverix.toml: line 1: not valid TOML at column 12: Invalid value"),
         ("files.a = { template = 'app.j2', mode = '0755' }", "neither executable"),
         ("files.a.template = 'other'", "the template other is not in the release"),
         ("files.a = { template = 'app.j2', owner = 'no-such' }", "user or group no-such"),
