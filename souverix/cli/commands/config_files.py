@@ -86,7 +86,7 @@ def get_files(session: Session, node: str, paths: Sequence[Path], archives: Sequ
 
 def _add_proposed_changes(session: Session, request: policy_pb2.PreviewNodeRequest, paths: Sequence[Path]) -> None:
     """Adds the policy and node changes from the resource files at `paths` to a preview request."""
-    changes, _ = plan_changes(session, *read_declarations(paths), prune=False, take_over=True)
+    changes = plan_changes(session, *read_declarations(paths), prune=False, take_over=True).changes
     for change in changes:
         proposed_resource = change.after
         if change.kind.noun == "policy":
