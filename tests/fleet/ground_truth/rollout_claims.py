@@ -62,8 +62,8 @@ class RolloutChecker:
             )
 
     def _check_rollout(self, name: str, rollout: rollout_pb2.Rollout) -> None:
-        # The summary describes the latest revision, such as "app 2".
-        version, truth = rollout.summary.removeprefix("app "), self._truth
+        # The summary describes the latest revision, such as "app 2", or "app 3; merge of 2-… and 2-…".
+        version, truth = rollout.summary.removeprefix("app ").partition(";")[0], self._truth
         # A controller in an air-gapped site answers with the site's share.
         scope = _get_subtree(rollout.share_domain or "global")
         selected = {node for node, homes in truth.homes.items() if homes & scope}
