@@ -45,7 +45,7 @@ class Budgets:
             for node in rollouts.nodes.values()
             if (node.update and node.update.policy == policy)
             or any(component.broken_by == policy for component in node.components.values())
-            if not (node in self.exempt or rollouts.fleet.is_retired(node.domain))
+            if not (node in self.exempt or self._is_retired(node.domain))
         ]
         names_by_lead = defaultdict[str, list[str]](list)
         for node in unavailable:
@@ -57,6 +57,17 @@ class Budgets:
                 "I18",
                 f"{policy} disrupts {names} with a budget of {self._limits[policy]}",
             )
+
+    def _is_retired(self, domain: str) -> bool:
+        """Returns whether a domain has left the fleet. Its parent frees its slots before the root hears of that."""
+        fleet = self._rollouts.fleet
+        if fleet.is_retired(domain):
+            return True
+        at = fleet.controller_of_domain.get(domain)
+        if at is None or at.parent is None:
+            return False
+        is_named = any(domain in replica.state.authority.retired for replica in fleet.controllers[at.parent].replicas)
+        return is_named or self._is_retired(at.parent_domain)
 
     def check_at_rest(self, statuses: Iterable[rollout_pb2.Rollout]) -> None:
         """Checks that only nodes in trouble still hold slots, and ends the budget exceptions."""
