@@ -351,8 +351,12 @@ class Checks:
             self._urgent_steps.add(step.id)
 
     def _check_soak_kept(self, last: Step, step: Step) -> None:
-        """I20: a step replaces a soaking one only for an abort, an undo, a removal or a revocation."""
-        if step.interrupts_soak or last.state == StepState.SOAKING.value:
+        """I20: a step replaces a soaking one only for an abort, an undo, a removal or a revocation.
+
+        A step that itself ended a soak for such a reason has no soak to protect, unless its node reports one.
+        """
+        is_after_rollback = last.interrupts_soak and last.id in self._urgent_steps
+        if step.interrupts_soak or (last.state == StepState.SOAKING.value and not is_after_rollback):
             require(step.id in self._urgent_steps, "I20", f"{step.id} does not wait for the soak of {last.id}")
 
     def _check_soak_delivery(self, assigned: AssignedNode, node: Node, delivered: action_pb2.ResolvedConfig) -> None:
