@@ -56,6 +56,8 @@ class Caller(NamedTuple):
     certificate: IssuerCertificate | None = None
     #: Whether the caller is the CLI or console of release 0.1.0, which warns about any field that it does not know.
     is_first_release_cli: bool = False
+    #: Stands for the request's timestamps when a retry is compared with its first attempt. See `request_digest`.
+    time_fingerprint: str = ""
 
     def require_restore_proof(self, action: str) -> None:
         """Raises `RestoreProofRequired` if `unproven_at` is set. `action` is a verb phrase for the error message."""

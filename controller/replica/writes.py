@@ -356,7 +356,7 @@ class Writer:
         if self._authorizer is not None:
             self._authorizer.check_domain(call.method, call.caller, call.domain)
         earlier_digest = proposal.earlier_request(call.caller.principal, call.request_id)
-        digest = request_digest(call.method, call.request) if call.request_id else b""
+        digest = request_digest(call.method, call.request, call.caller.time_fingerprint) if call.request_id else b""
         if earlier_digest is not None:
             require_same_request(earlier_digest, call.request_id, digest)
             return _Decision(repeated=True)

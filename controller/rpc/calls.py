@@ -62,6 +62,9 @@ RESTORE_PROOF_METADATA = "souverix-restore-proof"
 #: Metadata key that overrides the version skew check if its value is "true".
 ALLOW_SKEW_METADATA = "souverix-allow-version-skew"
 
+#: Metadata key for a digest of the inputs, such as "2h", from which a client computed the request's timestamps.
+TIME_FINGERPRINT_METADATA = "souverix-time-fingerprint"
+
 #: Metadata key with which the Python client says that it knows `WriteReceipt.unchanged`.
 ACCEPT_METADATA = "souverix-accept"
 
@@ -110,6 +113,7 @@ def get_caller(context: grpc.aio.ServicerContext[Any, Any]) -> Caller:
         allows_version_skew=metadata.get(ALLOW_SKEW_METADATA) == "true",
         certificate=certificate,
         is_first_release_cli=client in CLIENTS and client != "api" and ACCEPT_METADATA not in metadata,
+        time_fingerprint=str(metadata.get(TIME_FINGERPRINT_METADATA, "")),
     )
 
 

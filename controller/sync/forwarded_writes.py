@@ -142,6 +142,7 @@ class WriteForwarder:
                     unproven_at=caller.unproven_at,
                     allows_version_skew=caller.allows_version_skew,
                     certificate=caller.certificate,
+                    time_fingerprint=caller.time_fingerprint,
                 )
             )
         )
@@ -171,6 +172,7 @@ class WriteForwarder:
             unproven_at=forward.unproven_at,
             allows_version_skew=forward.allows_version_skew,
             certificate=forward.certificate if forward.HasField("certificate") else None,
+            time_fingerprint=forward.time_fingerprint,
         )
         if self._replica.needs_restore_proof:
             caller = caller._replace(unproven_at=self._replica.config.controller.id)

@@ -7,6 +7,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from google.protobuf.message import Message
+from google.protobuf.timestamp_pb2 import Timestamp
 
 from federation.events.codec import Write
 from federation.events.identifiers import StreamId
@@ -112,10 +113,11 @@ class IdempotencyCache:
         return RequestOutcome(subject, aspect, stream, sequence, offset, content_digest)
 
 
-def request_digest(method: str, request: Message) -> bytes:
+def request_digest(method: str, request: Message, time_fingerprint: str = "") -> bytes:
     """Returns a digest of a request's method and content that is independent of field order on the wire.
 
     A `request_fingerprint` stands for the content, because a retried read-modify-write reads a newer etag and value.
+    A `time_fingerprint` stands for the timestamps, because each attempt computes another end for "in 2 hours".
     """
     content = type(request)()
     if fingerprint := getattr(request, "request_fingerprint", ""):
@@ -125,8 +127,20 @@ def request_digest(method: str, request: Message) -> bytes:
     for name in IGNORED_FIELDS:
         if name in content.DESCRIPTOR.fields_by_name:
             content.ClearField(name)
+    if time_fingerprint:
+        _clear_timestamps(content)
+        method = f"{method} {time_fingerprint}"
     preimage = method.encode() + b"\0" + serialize_canonical(content)
     return hashlib.blake2b(preimage, digest_size=REQUEST_DIGEST_BYTES).digest()
+
+
+def _clear_timestamps(message: Message) -> None:
+    """Resets the timestamps in a message, except in lists and maps."""
+    for _, value in message.ListFields():
+        if isinstance(value, Timestamp):
+            value.Clear()
+        elif isinstance(value, Message):
+            _clear_timestamps(value)
 
 
 def _cache_key(principal: str, request_id: str) -> bytes:

@@ -21,6 +21,7 @@ from souverix.cli.options import REASON, metadata_reason_option
 from souverix.cli.output.output import Output
 from souverix.client import ApiError, Context, audit_reason
 from souverix.client.errors import BadInput
+from souverix.client.time_fingerprint import time_fingerprint
 from souverix.settings.commands import StrictCommand
 from souverix.settings.declaration import from_table
 from souverix.telemetry.context import new_trace, parse
@@ -127,6 +128,10 @@ _SHOWING_VERBS = frozenset({"describe", "get"})
 _SELECTION_METAVARS = frozenset({"COMMAND", "DOMAIN", "FILTER", "MEMBER", "NODE", "SELECTOR", "TAG", "WAVE"})
 _SELECTION_OPTIONS = frozenset({"--component", "--group", "--purl"})
 
+#: The types of the options that become timestamps, and the key of their values, as typed, in a context's `meta`.
+_TIME_TYPES = frozenset({"parse_time", "time_ago", "time_in"})
+_TIME_INPUTS = "souverix.time_inputs"
+
 
 def is_selection(parameter: click.Parameter) -> bool:
     """Returns whether a parameter selects what its command affects. All positional arguments do."""
@@ -164,6 +169,13 @@ class Verb(StrictCommand):
                 if any(isinstance(text, str) and not text.strip() for text in texts):
                     name = parameter.opts[-1] if isinstance(parameter, click.Option) else "an argument"
                     raise BadInput(f"{name} is blank; nothing was changed", "specify a value, or omit it")
+            ctx.meta[_TIME_INPUTS] = {
+                option.name: text
+                for option in self.params
+                if option.type.name in _TIME_TYPES
+                for text in (option.default, values.get(str(option.name)))
+                if isinstance(text, str)
+            }
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: click.Context) -> None:
@@ -182,7 +194,7 @@ class Verb(StrictCommand):
         """Invokes the command's callback. `client` is recorded in the audit log. Raises `ClientError`."""
         callback: Any = self.callback
         try:
-            with audit_reason(self._get_reason(ctx), client):
+            with audit_reason(self._get_reason(ctx), client), time_fingerprint(ctx.meta.get(_TIME_INPUTS, {})):
                 callback(session, **ctx.params)
         except ApiError as error:
             field = error.metadata.get("field", "").rpartition(".")[2]

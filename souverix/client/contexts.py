@@ -13,6 +13,7 @@ from urllib.parse import quote
 
 from souverix.client.errors import BadInput
 from souverix.client.reasons import AUDIT_METADATA
+from souverix.client.time_fingerprint import TIME_FINGERPRINT
 from souverix.formatting import parse_duration_ms
 from souverix.inputs.secrets import decode_token
 from souverix.inputs.text import InputError
@@ -187,6 +188,7 @@ class Context:
             ("souverix-restore-proof", quote(self.restore_proof.strip(), errors="replace")),
             ("souverix-allow-version-skew", "true" if self.allow_version_skew else ""),
             ("souverix-accept", "unchanged"),
+            ("souverix-time-fingerprint", TIME_FINGERPRINT.get()),
             *AUDIT_METADATA.get(),
         )
         return tuple(pair for pair in pairs if pair[1])

@@ -161,8 +161,6 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         token_id = generate_id(caller, request.request_id, 2 * tokens.ID_BYTES)
         subject = self.kind.subject(token_id)
         is_decided_here = False
-        if (caller.principal, request.request_id) in self._state.requests:
-            _restore_expiry(spec, JOIN_TOKEN.read(self._state, domain, subject))
 
         def decide(context: WriteContext) -> None:
             nonlocal is_decided_here
@@ -464,15 +462,6 @@ def check_spec(spec: enrollment_pb2.JoinTokenSpec) -> None:
             raise InvalidField(f"spec.{field.name}", f"does not apply to a {kind} token")
     check_kind(spec)
     check_text(spec.reason, "spec.reason", MAX_REASON_BYTES)
-
-
-def _restore_expiry(spec: enrollment_pb2.JoinTokenSpec, original: tokens.Record | None) -> None:
-    """Gives a repeated request the expiry of its first attempt, because clients compute it from the current time."""
-    if original is None or not spec.HasField("expire_time"):
-        return
-    # An identical request must stay as it is, because the stored time is rounded.
-    if spec.expire_time.ToMilliseconds() != original.spec.expire_time.ToMilliseconds():
-        spec.expire_time.CopyFrom(original.spec.expire_time)
 
 
 def _expiry_ms(spec: enrollment_pb2.JoinTokenSpec, now_ms: int) -> int:

@@ -77,13 +77,11 @@ def parse_time(text: str) -> Timestamp:
 
 
 def time_in(text: str) -> Timestamp:
-    """Parses a duration and returns the current time plus that duration, in whole milliseconds. Raises BadInput."""
+    """Parses a duration and returns the current time plus that duration. Raises BadInput."""
     duration = parse_duration(text).ToTimedelta()
     if not duration:
         raise BadInput("the duration must be greater than zero", "use a value such as 2h")
-    time = datetime.now(UTC) + duration
-    # The controller stores milliseconds, and recognizes a repeated request by the stored time.
-    return _to_timestamp(time.replace(microsecond=time.microsecond // 1000 * 1000))
+    return _to_timestamp(datetime.now(UTC) + duration)
 
 
 def duration_seconds(duration: Duration) -> float:
