@@ -61,7 +61,7 @@ from controller.fleet.dispatch.deliverer import (
 from controller.fleet.dispatch.desired_state import DesiredStates
 from controller.fleet.dispatch.permits import PermitDrafter, awaits_permit
 from controller.fleet.gate.case import Wait
-from controller.fleet.gate.changes import describe_command
+from controller.fleet.gate.changes import Stage, describe_command
 from controller.fleet.gate.rules import Gate
 from controller.fleet.lifecycle.transitions import accepts_command
 from controller.fleet.state_view import StateView, set_time
@@ -216,17 +216,22 @@ class Dispatcher:
         self._rejections = Rejections(self._replica.state)
         now_ms = self._clock.now_ms()
         # With one time for the whole round, a window that opens during it cannot let a later command go first.
-        self._gate = Gate(self._replica.state, self._replica.nodes.groups.find_known_nodes, now_ms, has_links=True)
+        self._gate = self._create_gate(now_ms)
         effects = [effect for item in inputs for effect in deliverer.step(item, now_ms)]
         self._deliverer, self._round = deliverer, _plan_round(effects + deliverer.tick(now_ms))
+
+    def _create_gate(self, now_ms: int) -> Gate:
+        return Gate(self._replica.state, self._replica.nodes.groups.find_known_nodes, now_ms, has_links=True)
 
     async def _finish_round(self, journal: Journal, deliverer: Deliverer) -> None:
         """Performs the round's effects. Delivery records are committed before any frame is sent."""
         for submission in self._round.submissions:
             await commit(journal, submission)
-        desired_states = DesiredStates(self._replica.state)
+        desired_states, gate = DesiredStates(self._replica.state), self._create_gate(self._clock.now_ms())
         for effect in self._round.effects:
-            if not isinstance(effect, RecordDelivery | RequestPermit):
+            if isinstance(effect, SendCommand) and _must_wait(effect, desired_states, gate):
+                self._enqueue(Interrupted(effect.target))
+            elif not isinstance(effect, RecordDelivery | RequestPermit):
                 self._send(effect, desired_states)
         self._round.effects = []
         deliverer.mark_committed()
@@ -499,6 +504,14 @@ class Dispatcher:
                 effect.target, effect.command.traceparent, effect.attempt
             )
         link.send(frame)
+
+
+def _must_wait(effect: SendCommand, desired_states: DesiredStates, gate: Gate) -> bool:
+    """Returns whether a reason to wait, such as a quarantine, has arisen while a delivery was being recorded."""
+    if not effect.command.needs_permission:
+        return False
+    node = desired_states.read_node(effect.target.domain, effect.target.node)
+    return bool(gate.find_waits(node, describe_command(node, effect.command, Stage.RECORDED)))
 
 
 def _get_command_key(key: Key) -> CommandKey:
