@@ -4,6 +4,8 @@ import asyncio
 
 import pytest
 
+from controller.nodelink import command_dispatch
+from controller.replica.retrying_commits import commit
 from controller.sync.driver import SessionDriver
 from federation.sync.effects import Ingest
 from tests.fleet.sites import Daemon, Sites, format_window
@@ -39,6 +41,42 @@ def test_a_node_that_is_taken_out_of_service_does_not_start_a_postponed_rollout_
     stop_during_drain(sites, node, command)
 
     assert node.version == "1.0"
+
+
+def test_a_command_is_not_sent_if_a_quarantine_overtakes_its_delivery_record(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def commit_slowly(*arguments) -> None:
+        await asyncio.sleep(5)
+        await commit(*arguments)
+
+    node = sites.add_node("n1")
+    node.host.stop()
+    sites.ctl("command restart n1 --component sip --yes")
+    sites.wait(5)
+    monkeypatch.setattr(command_dispatch, "commit", commit_slowly)
+    node.host.start()
+    sites.wait(3)
+
+    sites.ctl(QUARANTINE)
+    sites.wait(60)
+
+    assert not node.restarts
+    assert "1 REJECTED" in sites.ctl("get commands").out
+
+
+def test_a_stuck_step_does_not_hide_the_guard_of_its_component(sites: Sites) -> None:
+    node = sites.add_node("n1")
+    node.crashes_on = "."
+    sites.push("2.0", STRATEGY | {"onFailure": "abort"})
+    sites.ctl("create policy global/routes --config sip:route=new --max-unavailable 1 --soak-time 10s --yes")
+    sites.wait_until(lambda: sites.get_state() == "ABORTED", step_s=20)
+    sites.wait(30)
+
+    guarded = sites.fleet.root.node("n1")
+
+    assert [step.state for step in guarded.steps if step.source.endswith("/sip")] == ["stuck"]
+    assert any(not wait.source and "no longer declared" in wait.message for wait in guarded.waits)
 
 
 def test_a_postponed_restart_command_does_not_start_during_a_freeze(sites: Sites) -> None:

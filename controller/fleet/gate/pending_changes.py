@@ -116,6 +116,10 @@ def _iter_spec_changes(node: AssignedNode, gate: Gate) -> Iterator[PendingChange
             if change.stage is Stage.STARTED:
                 waits = [wait for wait in waits if wait.reason == drift_pb2.WAIT_REASON_SOAK]
             yield PendingChange(change, waits)
+        if change.stage is Stage.STARTED and (names := names & guarded_names):
+            # A stuck step keeps its components, but their assigned specs are a further change.
+            edit = Change(ChangeKind.EDIT, tuple(sorted(names)))
+            yield PendingChange(edit, gate.find_waits(node, edit))
 
 
 def _list_awaited_revisions(node: AssignedNode, policy: str) -> list[str]:
