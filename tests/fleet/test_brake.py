@@ -299,6 +299,22 @@ def test_the_step_of_another_policy_does_not_deliver_a_braked_change(sites: Site
     assert "2.0-bad" not in late.versions
 
 
+def test_a_rollout_says_that_its_canary_waits_for_the_brake_of_another_policy(sites: Sites) -> None:
+    early, late = brake_a_release(sites)
+    for node in early:
+        node.host.stop()
+    late.host.start()
+    sites.wait(20)
+
+    sites.ctl("create policy global/routes --config sip:route=new --max-unavailable 1 --soak-time 10s --yes")
+    sites.wait(30)
+    rollout = sites.fleet.root.ctl("get rollout global/routes -o json").json["rollout"]
+    assert "such as late, because domains/global/policies/sip is braked" in rollout["reason"]
+
+    sites.push("2.1", None)
+    sites.wait_until(lambda: "route" in json.loads(late.config_file.read_text()), timeout_s=90)
+
+
 def test_a_failed_node_gets_no_step_that_the_brake_would_withdraw(sites: Sites) -> None:
     """The step would give the node another spec than the one that has failed, but with the same bad version."""
     root = sites.fleet.root

@@ -17,6 +17,7 @@ from controller.features.rollouts.accounts import has_slots
 from controller.features.rollouts.backlog_holds import find_held_nodes
 from controller.features.rollouts.coalescing import find_write_time_ms
 from controller.features.rollouts.counts import Counts, sum_by_wave
+from controller.features.rollouts.denials import Denials
 from controller.features.rollouts.next_record import (
     AutomaticStop,
     NextRecord,
@@ -110,8 +111,7 @@ class _ActiveRollout(NamedTuple):
     nodes: RolloutNodes
     #: The kinds of node change that trigger re-evaluation. A node that is behind its target always triggers it.
     wakes_on: NodeChange
-    #: The rows of the nodes whose steps the gate has denied, least recent denial first.
-    denied_rows: dict[int, None]
+    denials: Denials
 
 
 class Engine:
@@ -258,10 +258,13 @@ class Engine:
             return (
                 _expire_job(rollout, previous_record, slot_holder) if rollout.is_lead and not is_acting_master else None
             )
-        nodes = active_rollout.nodes if active_rollout else None
-        if nodes is None or nodes.rollout != rollout or nodes.rollout.history is not rollout.history:
-            nodes = RolloutNodes(state, rollout)
-        selection = nodes.select(Snapshot(self._read_model.columns, now_ms, {}), groups=self._read_model.groups)
+        groups = self._read_model.groups
+        if active_rollout and (known := active_rollout.nodes.rollout) == rollout and known.history is rollout.history:
+            nodes, _, denials = active_rollout
+        else:
+            nodes, denials = RolloutNodes(state, rollout), Denials(state, rollout, groups)
+        snapshot = Snapshot(self._read_model.columns, now_ms, {})
+        selection = nodes.select(snapshot, groups=groups, find_denied=denials.recheck)
         if selection.group_limits is not None and selection.awaits_group().any():
             self._group_waiters[domain_rollout] = None
         tree_view = read_tree_view(state, rollout, unreachable_children)
@@ -272,10 +275,8 @@ class Engine:
             selection.summary(nodes.wave_count), rollout, tree_view, selection.snapshot
         )
         if not rollout.is_stable:
-            local_nodes = local_nodes._replace(
-                waits=list(describe_waits(state, rollout, selection, self._read_model.groups))
-            )
-        if blocking_wait := describe_blocking_wait(state, rollout, selection, self._read_model.groups):
+            local_nodes = local_nodes._replace(waits=list(describe_waits(state, rollout, selection, groups)))
+        if blocking_wait := describe_blocking_wait(state, rollout, selection, groups):
             local_nodes = local_nodes._replace(blocking_wait=blocking_wait)
         if local_nodes.failed and not (rollout.job or rollout.is_aborted):
             local_nodes = local_nodes._replace(
@@ -295,11 +296,9 @@ class Engine:
             local_nodes,
         )
         update = update._replace(stop=update.stop or site_stop)
-        denied_rows = active_rollout.denied_rows if active_rollout and active_rollout.nodes is nodes else {}
-        selection = selection._replace(denied_rows=np.fromiter(denied_rows, np.int64, len(denied_rows)))
         if not update.is_finished:
             self._active_rollouts.setdefault(domain_rollout.domain, {})[domain_rollout] = _ActiveRollout(
-                nodes, _wake_triggers(rollout, selection), denied_rows
+                nodes, _wake_triggers(rollout, selection), denials
             )
         steps_to_start = (
             selection.steps_to_start(update.slots, is_covered=update.is_within_budget) if can_deliver else []
@@ -310,7 +309,8 @@ class Engine:
             return RolloutDecision(rollout, update, unconfirmed=is_acting_master)
         write_time_ms = find_write_time_ms(state, domain_rollout, update.record, now_ms)
         is_record_due = update.record != previous_record and write_time_ms is None
-        deadlines_ms = (write_time_ms, nodes.deadline_ms(selection), rollout.job.expire_ms if rollout.job else None)
+        expire_ms = rollout.job.expire_ms if rollout.job else None
+        deadlines_ms = (write_time_ms, nodes.deadline_ms(selection), denials.find_recheck_ms(now_ms), expire_ms)
         return RolloutDecision(
             rollout,
             update if is_record_due or self._needs_mark(rollout, update) else None,
@@ -348,8 +348,7 @@ class Engine:
     def _record_denial(self, domain_rollout: DomainRollout, node: str) -> None:
         active_rollout = self._active_rollouts.get(domain_rollout.domain, {}).get(domain_rollout)
         if active_rollout and (row := self._read_model.columns.ids.find_row(node)) is not None:
-            active_rollout.denied_rows.pop(row, None)
-            active_rollout.denied_rows[row] = None
+            active_rollout.denials.add(row)
 
     def _find_new_site_failure(self, rollout: Rollout, tree_view: RolloutTreeView, now_ms: int) -> AutomaticStop | None:
         """Returns the owner's stop for a site's failure on a revision that is not yet known to work elsewhere."""

@@ -6,7 +6,7 @@ policy status and steps form a class, which is evaluated once. The steps are onl
 """
 
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache, lru_cache
 from typing import Final, NamedTuple
 
@@ -153,8 +153,6 @@ class RolloutSelection(NamedTuple):
     group_room: Rows = np.empty(0, np.int64)
     #: The indexes of the nodes that an incomplete backlog keeps from starting.
     held_indexes: Rows = np.empty(0, np.int64)
-    #: The rows of the nodes whose steps the gate has denied, least recent denial first.
-    denied_rows: Rows = np.empty(0, np.int64)
 
     def flag_mask(self, name: str) -> Mask:
         """Returns the value of the boolean `NodeClass` field `name` for every node."""
@@ -253,20 +251,13 @@ class RolloutSelection(NamedTuple):
         return self.flag_mask("needs_update") & ~self.flag_mask("has_slot")
 
     def _sort_by_priority(self, mask: Mask) -> Rows:
-        """Returns the indexes in `mask`: unavailable group members first, and otherwise earliest wave first.
-
-        Nodes that the gate has denied come last and take turns, so that they cannot keep a slot from another node.
-        """
+        """Returns the indexes in `mask`: unavailable group members first, and otherwise earliest wave first."""
         indexes = np.flatnonzero(mask)
         priorities = self.waves[indexes]
         if self.group_limits is not None:
             is_unavailable = self.group_limits.is_unavailable(self.rows[indexes])
             priorities = priorities - is_unavailable * (MAX_WAVES + 1)
-        if not (len(self.denied_rows) and len(indexes)):
-            return indexes[np.argsort(priorities, kind="stable")]
-        turns = np.zeros(max(self.rows.max(), self.denied_rows.max()) + 1, np.int64)
-        turns[self.denied_rows] = np.arange(1, len(self.denied_rows) + 1)
-        return indexes[np.lexsort((priorities, turns[self.rows[indexes]]))]
+        return indexes[np.argsort(priorities, kind="stable")]
 
     def _get_earliest_starts(self, mask: Mask, limit: int) -> list[StepStart]:
         """Returns the steps for up to `limit` nodes in `mask`, in the order of `_sort_by_priority`."""
@@ -303,9 +294,12 @@ class RolloutNodes:
         *,
         obeys_windows: bool = True,
         groups: GroupIndex | None = None,
+        find_denied: Callable[[RolloutSelection], Mask] | None = None,
     ) -> RolloutSelection:
         """Classifies the nodes in `rows` (by default, the whole domain), and marks unavailable nodes
         as deferred. Redundancy groups are ignored unless `groups` is given.
+
+        `find_denied` returns a mask of the ready nodes that the gate stops for a reason that the columns do not show.
         """
         if rows is None:
             rows = np.flatnonzero(snapshot.columns.in_domains({self.rollout.domain_rollout.domain}))
@@ -333,8 +327,11 @@ class RolloutNodes:
         if group_limits is not None:
             is_held = selection.in_state("ready") & selection.awaits_group()
             selection.states[is_held] = NODE_STATES.index("deferred")
+        is_denied = find_denied(selection) if find_denied else np.zeros(len(selection.rows), np.bool_)
+        selection.states[is_denied] = NODE_STATES.index("deferred")
         if not steps_aside:
-            selection = selection._replace(waiting_indexes=self._find_waiting(selection, obeys_windows=obeys_windows))
+            waiting_indexes = self._find_waiting(selection, is_denied, obeys_windows=obeys_windows)
+            selection = selection._replace(waiting_indexes=waiting_indexes)
         if self.wave_count == 1 or self.rollout.skips_waves:
             return selection
         waiting_counts = np.bincount(selection.waves[selection.waiting_indexes], minlength=self.wave_count)
@@ -427,8 +424,8 @@ class RolloutNodes:
         mask: Mask = is_partial[codes]
         return mask
 
-    def _find_waiting(self, selection: RolloutSelection, *, obeys_windows: bool) -> Rows:
-        """Returns the indexes of the connected nodes that wait for a window, a freeze, a group or another update.
+    def _find_waiting(self, selection: RolloutSelection, is_denied: Mask, *, obeys_windows: bool) -> Rows:
+        """Returns the indexes of the connected nodes that wait, such as for a window, a group or another update.
 
         A node that lacks battery charge or does not match the strategy's condition is not waiting, because it may never
         become ready.
@@ -452,7 +449,7 @@ class RolloutNodes:
             obeys_windows=obeys_windows,
             checks_conditions=False,
         )
-        is_held = selection.flag_mask("is_busy") | selection.awaits_group() | self._awaits_soak(selection)
+        is_held = selection.flag_mask("is_busy") | selection.awaits_group() | self._awaits_soak(selection) | is_denied
         return indexes[is_held[indexes] | ~is_allowed_now]
 
     def _constraint_levels(self, snapshot: Snapshot, rows: Rows) -> list[ConstraintLevel]:

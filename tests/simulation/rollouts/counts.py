@@ -8,6 +8,9 @@ from controller.features.rollouts.nodes import RolloutNodes
 from controller.features.rollouts.rollout import read_rollout
 from controller.features.rollouts.status import parse_domain_rollout_name
 from controller.features.rollouts.verdict import advise
+from controller.features.rollouts.waits import find_step_waits
+from controller.fleet.assignment.assigned import Assignments
+from controller.fleet.gate.rules import Gate
 from souverix.formatting import enum_field_name
 from souverix.v1 import advice_pb2, rollout_pb2
 from tests.simulation.rollouts.harness import Rollouts, Twin
@@ -26,16 +29,21 @@ class RolloutCounts:
         self._run, self._policy = parse_domain_rollout_name(status.name), Policy(status.domain, status.id)
         self._target = rollouts.edits.get(self._policy, {}).get(status.target_revision)
         self._states, self._waves = dict[Node, str](), dict[Node, int]()
+        #: The ready nodes for which `rollout explain` shows a wait. They count as deferred once it was their turn.
+        self._waiting = set[Node]()
         root = rollouts.replica()
-        snapshot = rollouts.leaders[root].snapshot()
+        snapshot, groups = rollouts.leaders[root].snapshot(), rollouts.leaders[root].nodes.groups
         paths = {twin.declaration.path for twin in twins if status.domain in twin.declaration.path}
         for path in sorted(paths):
             rollout = read_rollout(root.state, self._run._replace(domain=path[-1]))
             assert rollout is not None
-            selection = RolloutNodes(root.state, rollout).select(snapshot, groups=rollouts.leaders[root].nodes.groups)
+            selection = RolloutNodes(root.state, rollout).select(snapshot, groups=groups)
+            gate, assignments = Gate(root.state, groups.find_nodes, snapshot.now_ms), Assignments(root.state, path[-1])
             for index, state in enumerate(selection.states):
                 node = rollouts.nodes[selection.node_id(index)]
                 self._states[node], self._waves[node] = NODE_STATES[state], selection.waves[index]
+                if self._states[node] == "ready" and find_step_waits(gate, assignments, rollout, selection, index):
+                    self._waiting.add(node)
 
     def check(self) -> None:
         """Raises `InvariantViolated` if a count or a verdict is untrue, or if a node waits for no reason."""
@@ -73,6 +81,9 @@ class RolloutCounts:
             {(n, state): getattr(wave, state) for n, wave in enumerate(status.waves) for state in NODE_STATES}
         )
         explained = Counter(zip(self._waves.values(), self._states.values(), strict=True))
+        for wave in map(self._waves.__getitem__, self._waiting):
+            if counted[wave, "deferred"] > explained[wave, "deferred"]:
+                explained.update({(wave, "deferred"): 1, (wave, "ready"): -1})
         self._require(counted == explained, "I25", f"the waves have {dict(counted)}")
 
     def _check_final_counts(self) -> None:
@@ -111,7 +122,10 @@ class RolloutCounts:
             and not count_nodes(status.waves[:1], "succeeded")
         )
         if status.state in _UPDATING and not (lacks_slots or lacks_canary):
-            self._require(not {"succeeded", "ready"} <= states, "I19", "it has stalled")
+            is_explained = any(node.has_failed for node in self._rollouts.nodes.values()) and any(
+                f"{node.name}, because" in status.reason for node in self._waiting
+            )
+            self._require(is_explained or not {"succeeded", "ready"} <= states, "I19", "it has stalled")
 
     def _is_true(self, twin: Twin) -> bool:
         """I24: returns whether an online node is really in the state in which it is counted."""
