@@ -120,6 +120,12 @@ class AtRest:
         rollouts = self._rollouts
         if delay.reason == drift_pb2.DELAY_REASON_BLOCKED and "failed update" in delay.message:
             return any(component.failures for component in twin.node.components.values())
+        if delay.reason == drift_pb2.DELAY_REASON_BLOCKED and "is being undone" in delay.message:
+            return any(
+                f"revision {pin} of {policy.name} " in delay.message and rollouts.checks.undoes(policy, undo, pin)
+                for policy, undo in rollouts.users.undos
+                if (pin := twin.pins.get(policy))
+            )
         if delay.reason == drift_pb2.DELAY_REASON_BLOCKED:
             return (
                 rollouts.groups.awaits_partner(twin.node)

@@ -63,11 +63,14 @@ class Groups:
         """Checks the steps or permits that the block drafts for the named nodes.
 
         A step that has not reached its node stops further steps, but no permit. Otherwise, the steps that a remote
-        master-of-record has proposed for both members would wait for each other.
+        master-of-record has proposed for both members would wait for each other. Nor does it stop the next step of a
+        partner that holds a permit, which it already waits for. That step needs another permit.
         """
         nodes = self._rollouts.nodes
         groups = {node: group for node in nodes.values() if (group := _find_group(proposal, domain, node))}
         members = {node: _read_member(proposal, domain, node, counts_proposals=not is_permit) for node in groups}
+        started = {node: _read_member(proposal, domain, node, counts_proposals=False) for node in groups}
+        holders = {node for node in groups if read_permit(proposal, domain, node.name).HasField("grant_time")}
         before = {
             node: _list_admissions(proposal, domain, node) for node in map(nodes.__getitem__, names) if node in groups
         }
@@ -77,7 +80,7 @@ class Groups:
             touched = {name for key in admissions.keys() - old.keys() for name in admissions[key]}
             if not (touched and own.is_live):
                 continue
-            for partner, other in members.items():
+            for partner, other in (started if node in holders and not is_permit else members).items():
                 require(
                     partner is node or groups[partner] != groups[node] or _may_change(own, other, touched),
                     "I38",

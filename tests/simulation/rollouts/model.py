@@ -138,7 +138,7 @@ class Declaration(NamedTuple):
 
     def is_selected(self, policy: Policy, spec: policy_pb2.PolicySpec | None) -> bool:
         """Returns whether a policy with this spec applies to the node."""
-        return spec is not None and policy.owner in self.path and spec.tags[0] in self.tags
+        return spec is not None and policy.owner in self.path and set(spec.tags).issubset(self.tags)
 
     def rank(self, policy: Policy, spec: policy_pb2.PolicySpec) -> tuple[int, int, int, str]:
         """Returns the precedence of a policy on the node's path. The higher rank wins."""
