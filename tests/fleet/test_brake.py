@@ -92,6 +92,8 @@ def test_nodes_that_wait_for_another_policys_pause_do_not_keep_the_only_slot(sit
     sites.wait_until(lambda: "route" in json.loads(updated.config_file.read_text()), timeout_s=90)
     assert not first.versions
     assert not second.versions
+    [delay] = (delay for delay in sites.fleet.root.node("n1").drift.delays if delay.policy.endswith("/routes"))
+    assert delay.message.endswith("global/routes is blocked: domains/global/policies/sip is paused")
 
 
 def test_a_site_can_resume_a_paused_deletion(sites: Sites) -> None:

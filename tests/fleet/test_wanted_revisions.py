@@ -378,3 +378,15 @@ def test_an_abort_after_a_promotion_interrupts_the_soak_of_the_promoted_revision
     sites.ctl("rollout abort global/sip --reason broken")
 
     sites.wait_until(lambda: canary.version == "1.0", timeout_s=40)
+
+
+def test_a_policy_that_selects_other_nodes_does_not_keep_an_arrived_version(sites: Sites) -> None:
+    """The node had 1.0 before it was declared, so it may have arrived with it."""
+    node = sites.add_node("n1")
+    sites.start(ONE)
+    sites.ctl("create policy global/base --version sip=0.9 --priority -1 --yes")
+    sites.ctl("create policy global/lab --node-tag lab --version sip=3.0 --max-unavailable 1 --yes")
+
+    sites.ctl("set policy global/sip --node-tag lab --yes")
+
+    sites.wait_until(lambda: node.version == "0.9", timeout_s=60)

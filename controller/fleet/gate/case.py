@@ -40,6 +40,8 @@ class Wait(NamedTuple):
     remedy: str = ""
     #: The partners that the change waits for, if any.
     group: GroupWait | None = None
+    #: The policy whose pause this is, unless that is the change's own source.
+    other_policy: str = ""
 
 
 def format_rollout_command(source: str, verb: str, *options: str) -> str:

@@ -226,7 +226,8 @@ def _build_stop_wait(case: Case, reason: drift_pb2.WaitReason, decisions: Decisi
     options = ("--in", stop.domain) if stop.is_local else ()
     remedy = case.format_rollout_command("retry" if stop.abort or has_failed else "resume", *options, source=policy)
     domain = stop.domain if stop.is_local else owner
-    return Wait(reason, message, author=stop.principal if is_manual(stop) else "", author_domain=domain, remedy=remedy)
+    author = stop.principal if is_manual(stop) else ""
+    return Wait(reason, message, author=author, author_domain=domain, remedy=remedy, other_policy=policy)
 
 
 def check_brake(case: Case) -> Iterator[Wait]:
@@ -371,8 +372,8 @@ def check_guard(case: Case) -> Iterator[Wait]:
 def check_site_lag(case: Case) -> Iterator[Wait]:
     """See `controller/fleet/gate/lagging_sites.py`."""
     node, change = case.node, case.change
-    state = node.effective_with(change.source, change.revision) if case.is_next_step else node.effective
-    for name, message in iter_outdated_specs(node, state, change.components or (), case.now_ms):
+    pins = {change.source: change.revision} if case.is_next_step else {}
+    for name, message in iter_outdated_specs(node, pins, change.components or (), case.now_ms):
         yield from _limit_to(case, Wait(drift_pb2.WAIT_REASON_SITE_LAG, message), [name])
 
 

@@ -109,14 +109,20 @@ def _iter_revision_delays(drift: NodeDrift, steps: Sequence[PendingChange]) -> I
             fields = []
         else:
             continue
-        reasons = (_REVISION_REASONS.get(wait.reason, drift_pb2.DELAY_REASON_BLOCKED) for wait in waits)
-        reason = next(reasons, drift_pb2.DELAY_REASON_ROLLOUT)
+        reason = next(map(_get_revision_reason, waits), drift_pb2.DELAY_REASON_ROLLOUT)
         predicate = _PREDICATES.get(reason, "has not been rolled out to this node yet")
         details = "; ".join(filter(None, map(_describe_detail, waits)))
         message = ": ".join(
             filter(None, (f"revision {change.revision} of {history.owner}/{history.policy} {predicate}", details))
         )
         yield DriftDelay(reason=reason, policy=change.source, revision=change.revision, message=message, fields=fields)
+
+
+def _get_revision_reason(wait: Wait) -> drift_pb2.DelayReason:
+    """A revision that waits for the pause of another policy is not paused itself."""
+    if wait.other_policy:
+        return drift_pb2.DELAY_REASON_BLOCKED
+    return _REVISION_REASONS.get(wait.reason, drift_pb2.DELAY_REASON_BLOCKED)
 
 
 def _describe_detail(wait: Wait) -> str:

@@ -59,9 +59,13 @@ class _RunningValue(NamedTuple):
 
 
 def iter_outdated_specs(
-    node: AssignedNode, state: EffectiveState, names: Iterable[str], now_ms: int
+    node: AssignedNode, pins: dict[str, str], names: Iterable[str], now_ms: int
 ) -> Iterator[tuple[str, str]]:
-    """Yields each of the named components that may be ahead of its spec in `state`, with the reason that users see."""
+    """Yields each of the named components that may be ahead of its spec, with the reason that users see.
+
+    `pins` has the revision that a step would assign, if any.
+    """
+    state = node.effective_with(*next(iter(pins.items()))) if pins else node.effective
     for name in names:
         running = _find_replaced_value(node.report.get_component_state(name), state)
         if running is None or (received_ms := _find_foreign_receipt_ms(node, running)) is None:
@@ -70,7 +74,7 @@ def iter_outdated_specs(
         sources = {
             item.source for item in (contributions[-1:] if running.field.name == VERSION_FIELD else contributions)
         }
-        if node.subject not in sources and (reason := _explain_lag(node, state, running, sources, received_ms, now_ms)):
+        if node.subject not in sources and (reason := _explain_lag(node, pins, running, sources, received_ms, now_ms)):
             yield name, reason
 
 
@@ -109,23 +113,22 @@ def _find_foreign_receipt_ms(node: AssignedNode, running: _RunningValue) -> int 
 
 
 def _explain_lag(
-    node: AssignedNode, state: EffectiveState, running: _RunningValue, sources: set[str], received_ms: int, now_ms: int
+    node: AssignedNode, pins: dict[str, str], running: _RunningValue, sources: set[str], received_ms: int, now_ms: int
 ) -> str:
     """`sources` are the policies that would replace the value."""
     histories = node.assignments.histories
-    assigned = {policy.name: policy.revision for policy in state.policies}
     for policy, history in node.assignments.staged.items():
-        pinned = node.assignments.revision(policy, assigned.get(policy, ""))
+        pinned = node.assignments.revision(policy, pins.get(policy, node.pinned_revision(policy)))
         for revision in filter(None, (history.target, history.withheld)):
             is_coming = (pinned is None or history.is_older(pinned, revision)) and not history.find_undo(revision)
-            if is_coming and running.is_in(node.merge_with(assigned | {policy: revision.id})):
+            if is_coming and running.is_in(node.merge_with(pins | {policy: revision.id})):
                 return f"the node has arrived with {running.describe()}, which revision {revision.id} of {policy} keeps"
     # A configuration can merge the site's own values with inherited ones, and the site's must not wait for a bundle.
     owners = sorted({*map(owner_domain, sources)})
     if not (owners and all(_lags_behind(node, owner, received_ms, now_ms) for owner in owners)):
         return ""
     if any(
-        running.is_in(node.merge_with(assigned | {policy: revision.id}))
+        running.is_in(node.merge_with(pins | {policy: revision.id}))
         for policy, history in histories.items()
         for revision in history.revisions
     ):
