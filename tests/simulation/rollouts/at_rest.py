@@ -118,6 +118,8 @@ class AtRest:
 
     def _is_true(self, twin: Twin, delay: drift_pb2.DriftDelay) -> bool:
         rollouts = self._rollouts
+        if names := [name for name in self.statuses if f"{name} is paused" in delay.message]:
+            return all(self.statuses[name].state == rollout_pb2.ROLLOUT_STATE_PAUSED for name in names)
         if delay.reason == drift_pb2.DELAY_REASON_BLOCKED and "failed update" in delay.message:
             return any(component.failures for component in twin.node.components.values())
         if delay.reason == drift_pb2.DELAY_REASON_BLOCKED and "is being undone" in delay.message:
@@ -135,11 +137,6 @@ class AtRest:
         if delay.reason == drift_pb2.DELAY_REASON_GUARDED:
             specs = map(twin.declaration.merge, (self.export, rollouts.specs(twin.pins)))
             return any(self._is_guarded(twin, *entry) for spec in specs for entry in spec.items())
-        if delay.reason == drift_pb2.DELAY_REASON_PAUSED and not delay.policy:
-            paused = (
-                name for name, status in self.statuses.items() if status.state == rollout_pb2.ROLLOUT_STATE_PAUSED
-            )
-            return any(f"{name} is paused" in delay.message for name in paused)
         if not delay.policy:
             return False  # At rest, every edit without a rollout has reached the online nodes.
         policy, status = next(e for e in self.export if e.name == delay.policy), self.statuses[delay.policy]

@@ -122,8 +122,10 @@ class RolloutCounts:
             and not count_nodes(status.waves[:1], "succeeded")
         )
         if status.state in _UPDATING and not (lacks_slots or lacks_canary):
-            is_explained = any(node.has_failed for node in self._rollouts.nodes.values()) and any(
-                f"{node.name}, because" in status.reason for node in self._waiting
+            # I27 checks that the waits are true.
+            is_explained = any(
+                f"{node.name}, because" in status.reason or not count_nodes(status.waves, "ready")
+                for node in self._waiting
             )
             self._require(is_explained or not {"succeeded", "ready"} <= states, "I19", "it has stalled")
 

@@ -75,6 +75,9 @@ class Groups:
             node: _list_admissions(proposal, domain, node) for node in map(nodes.__getitem__, names) if node in groups
         }
         yield
+        for node in holders:
+            if not read_permit(proposal, domain, node.name).HasField("grant_time"):
+                members[node] = _read_member(proposal, domain, node, counts_proposals=False)  # It was just returned.
         for node, old in before.items():
             admissions, own = _list_admissions(proposal, domain, node), members[node]
             touched = {name for key in admissions.keys() - old.keys() for name in admissions[key]}
