@@ -132,7 +132,8 @@ def _digest_step(step: Step) -> str:
 
 def _find_unpermitted(permit: ChangePermit, changes: Changes, now_ms: int) -> Changes:
     """Returns the changes for which a node should request a permit at `now_ms`."""
-    is_backing_off = 0 < permit.retry_time.ToMilliseconds() - now_ms <= RETRY_AFTER_MS
+    # A much later time comes from a clock that was ahead. The writer's clock and the gate's always differ a little.
+    is_backing_off = 0 < permit.retry_time.ToMilliseconds() - now_ms <= 2 * RETRY_AFTER_MS
     return {
         name: digest
         for name, digest in changes.items()
