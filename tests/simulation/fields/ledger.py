@@ -8,7 +8,7 @@ from google.protobuf.json_format import MessageToDict
 
 from federation.events import aspects
 from federation.events.codec import Write
-from federation.events.identifiers import Aspect, Dot, Key
+from federation.events.identifiers import Aspect, Dot, Key, Origin
 from souverix.v1.lifecycle_pb2 import LifecycleState
 
 #: The aspects that merge by field.
@@ -68,7 +68,7 @@ class FieldLedger:
     def __init__(self) -> None:
         #: The values that have passed the check, each with the writes that it results from.
         self.checked_values: set[tuple[frozenset[FieldEdit], bytes]] = set()
-        self._edits: dict[Hashable, FieldEdit] = {}
+        self._edits: dict[tuple, FieldEdit] = {}
         self._edits_by_event: dict[tuple[Key, Dot, bytes], FieldEdit] = {}
 
     def record(self, key: Key, write: Write, read: Write | None, seen: Collection[Write], *, is_stamped: bool) -> None:
@@ -83,6 +83,12 @@ class FieldLedger:
             is_stamped,
             self.list_known(key, seen),
         )
+
+    def record_copy(self, key: Key, original: Write, origin: Origin) -> None:
+        """Records that `origin` repeats a write, which can be another controller's, and can omit the request ID."""
+        author = (key, original.origin.controller, original.hlc)
+        edit = next(edit for identity, edit in self._edits.items() if identity[:3] == author)
+        self._edits.setdefault(_identify(key, original._replace(origin=origin)), edit)
 
     def can_merge(self, key: Key, siblings: Collection[Write]) -> bool:
         """Returns False if one whole value wins, because a concurrent write is unstamped."""
@@ -109,7 +115,7 @@ def _reappend(original: FieldEdit, dot: Dot) -> FieldEdit:
     return replace(original, dot=dot, past=original.past | {original}, repeats=repeats)
 
 
-def _identify(key: Key, write: Write) -> Hashable:
+def _identify(key: Key, write: Write) -> tuple:
     """Identifies a write, even after a repair has reappended it under another sequence number."""
     return key, write.origin.controller, write.hlc, write.request_id, write.body().SerializeToString(deterministic=True)
 

@@ -3,7 +3,7 @@
 from typing import Any
 
 from federation.events.codec import Write
-from federation.events.identifiers import Aspect, Key
+from federation.events.identifiers import Aspect, Key, StreamId
 from federation.writes.proposal import Proposal
 from tests.simulation.fields.ledger import MERGED_ASPECTS, FieldLedger
 
@@ -27,3 +27,10 @@ class ObservedProposal(Proposal):
         replaced = [sibling for sibling in siblings if sibling not in self.siblings(key)]
         self._ledger.record(key, write, read, replaced, is_stamped=is_stamped)
         return write
+
+    def reappend(self, stream: StreamId, dropped_write: Write, *arguments: Any, **options: Any) -> None:
+        """See `Proposal.reappend`."""
+        if dropped_write.aspect in MERGED_ASPECTS:
+            key = Key(stream.domain, dropped_write.subject, dropped_write.aspect)
+            self._ledger.record_copy(key, dropped_write, self.identity.origin)
+        super().reappend(stream, dropped_write, *arguments, **options)

@@ -120,6 +120,12 @@ class AtRest:
         rollouts = self._rollouts
         if names := [name for name in self.statuses if f"{name} is paused" in delay.message]:
             return all(self.statuses[name].state == rollout_pb2.ROLLOUT_STATE_PAUSED for name in names)
+        if braked := [policy for policy in self.export if f"{policy.name} is braked" in delay.message]:
+            has_baseline = all(
+                any(not (edit.spec and edit.spec.HasField("strategy")) for edit in rollouts.edits[policy].values())
+                for policy in braked
+            )
+            return has_baseline and sum(node.has_failed for node in rollouts.nodes.values()) >= 2
         if delay.reason == drift_pb2.DELAY_REASON_BLOCKED and "failed update" in delay.message:
             return any(component.failures for component in twin.node.components.values())
         if delay.reason == drift_pb2.DELAY_REASON_BLOCKED and "is being undone" in delay.message:
