@@ -19,6 +19,7 @@ from federation.state.state import FederationState
 from federation.writes.pending_records import conflicts_to_record
 from tests.simulation.digests import check_peers_verify
 from tests.simulation.fields.checks import check_state
+from tests.simulation.fields.ledger import MERGED_ASPECTS
 from tests.simulation.fleet import Controller, Fleet, leader_of
 from tests.simulation.history import SHARED_IDS, Tenure, get_execution, identify
 from tests.simulation.keys import ROOT, VERIFIER
@@ -337,8 +338,15 @@ def _check_deletions(fleet: Fleet, root: FederationState) -> None:
         seen = fleet.history.add_superseded(value for write in deletions for value in deleted[get_execution(write)])
         for aspect in VALUE_ASPECTS:
             for write in root.siblings(Key(*key[:2], aspect)):
-                if identify(key.domain, write) not in seen:
+                if identify(key.domain, write) not in seen and _has_changes(fleet, Key(*key[:2], aspect), write):
                     _fail("I2", f"{write.dot} of {key.subject} is lost to a deletion, and no conflict")
+
+
+def _has_changes(fleet: Fleet, key: Key, write: Write) -> bool:
+    """Returns False if a write and all its predecessors have only repeated the empty value."""
+    if key.aspect not in MERGED_ASPECTS:
+        return True
+    return any(edit.changed != frozenset() for edit in fleet.history.fields.list_known(key, [write]))
 
 
 def _recorded(state: FederationState, key: Key) -> list[list[Dot]]:
