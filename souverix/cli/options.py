@@ -252,6 +252,11 @@ def parse_resource_ids(pattern: str, text: str, list_command: str = "") -> list[
         _NOUNS_BY_COLLECTION.get(segments[0]) if len(segments) == 2 and (is_short_name or not is_full_name) else None
     )
     if other_kind or len(ids) != pattern_segments.count("*") or not all(ids) or not (is_short_name or is_full_name):
+        if pattern_segments[-1] != "*":
+            raise BadInput(
+                f"{text!r} is not a valid name for the {pattern_segments[-1].replace('-', ' ')} of a domain",
+                f"use the domain's ID, or {pattern.replace('*', 'DOMAIN')}",
+            )
         collection = pattern_segments[-2]
         raise BadInput(
             f"{text!r} is {f'the name of {other_kind}' if other_kind else f'not a valid name for {collection}'}",

@@ -4,6 +4,7 @@
 skipped: it is either returned, or an error.
 """
 
+import os
 import re
 import stat
 from collections.abc import Iterator
@@ -13,6 +14,9 @@ from souverix.cli.documents import STDIN, prefix_errors
 from souverix.client.errors import BadInput
 from souverix.inputs.documents import has_document_suffix
 from souverix.inputs.text import decode_text
+
+#: The longest target of a symbolic link on Linux.
+_MAX_LINK_BYTES = 4095
 
 
 def find_resource_files(path: Path, *, require_submodules: bool = False) -> list[Path]:
@@ -59,6 +63,28 @@ def _walk(directory: Path, visited: set[Path], *, require_submodules: bool) -> I
             if not stat.S_ISREG(mode):  # Reading a pipe that nothing writes to would block forever.
                 raise BadInput(f"{entry} is not a regular file", "remove it, or pass it with its own -f")
             yield entry if has_document_suffix(entry) else target
+        elif stat.S_ISREG(mode) and _is_link_as_text(entry):
+            raise BadInput(
+                f"{entry} is a symbolic link that Git checked out as a text file, so its resources cannot be read",
+                "check out the repository with `git clone -c core.symlinks=true`; if the file is no link, end it with "
+                "a line break",
+            )
+
+
+def _is_link_as_text(file: Path) -> bool:
+    """Returns whether a file contains only the relative path of something that might hold resources.
+
+    That is how Git writes a symbolic link if core.symlinks is false, which is the default on Windows.
+    """
+    if not 0 < file.stat().st_size <= _MAX_LINK_BYTES:
+        return False
+    text = os.fsdecode(file.read_bytes())
+    if not text.isprintable() or text.startswith("/"):
+        return False
+    target = file.parent / text
+    if target.is_file():  # Without a suffix, it may be another such link.
+        return has_document_suffix(target) or (not target.suffix and text.startswith(("./", "../")))
+    return target.is_dir() or text.startswith(("./", "../"))
 
 
 def _get_mode(path: Path) -> int:

@@ -99,3 +99,27 @@ def test_an_empty_directory_prevents_pruning_only_if_it_is_a_submodule(files: Pa
     assert read_nodes(files, prune=False) == ["a"]
     with pytest.raises(BadInput, match="shared is a Git submodule that is not checked out"):
         read_nodes(files)
+
+
+@pytest.mark.parametrize("target", ["../shared", "../shared/b.yaml", "../missing", "local"])
+def test_a_link_that_git_checked_out_as_a_text_file_is_an_error(files: Path, target: str) -> None:
+    (files.parent / "shared").mkdir()
+    (files / "local").mkdir()
+    (files / "policies").write_text(target)
+    with pytest.raises(BadInput, match="policies is a symbolic link that Git checked out as a text file"):
+        read_nodes(files)
+
+
+@pytest.mark.parametrize("text", ["", "1.0", "../README.md", "../files\n", "\0", "x" * 300, "/"])
+def test_other_files_without_a_suffix_are_skipped(files: Path, text: str) -> None:
+    (files.parent / "README.md").touch()
+    (files / "NOTES").write_text(text)
+    assert read_nodes(files) == ["a"]
+
+
+def test_an_invalid_name_of_a_supply_policy_states_the_valid_forms(files: Path) -> None:
+    (files / "b.yaml").write_text("supplyPolicy: {name: domains/lab/supplyPolicy}")
+    with pytest.raises(BadInput) as raised:
+        read_nodes(files)
+    assert "*" not in raised.value.message
+    assert raised.value.next_step.startswith("use the domain's ID, or domains/DOMAIN/")
