@@ -49,7 +49,7 @@ def _is_single_value(text: str) -> bool:
 def _is_label_value(text: str) -> bool:
     # "a=1,b=2" gives the value "1,b=2". Values such as "Oslo, Norway" and "CN=gw1,O=Example" are no such mistake.
     start, equals, _ = text.partition("=")
-    return text == text.strip() and not (equals and "," in start)
+    return text == text.strip() and "\0" not in text and not (equals and "," in start)
 
 
 ID: Final = ValueRule("ID", "1 to 63 lowercase letters, digits or '-', not starting or ending with '-'", is_valid_id)
@@ -72,7 +72,9 @@ LABEL_KEY: Final = ValueRule(
 )
 
 LABEL_VALUE: Final = ValueRule(
-    "label value", "a single value that is not followed by ',KEY=', with no whitespace at either end", _is_label_value
+    "label value",
+    "a single value that is not followed by ',KEY=', with no NUL, and no whitespace at either end",
+    _is_label_value,
 )
 
 #: A version need not have an order (see `souverix.version_order`), so a Git hash is valid.

@@ -25,6 +25,9 @@ _LABEL_PREFIX = "label."
 
 _MAX_SNIFFED_CHARACTERS = 1024
 
+#: The optional first line that tells Excel the delimiter.
+_SEPARATOR_LINE = re.compile(r"sep=([,;\t|])[\r\n]", re.IGNORECASE)
+
 
 class EndorsementKeyRow(NamedTuple):
     """A parsed CSV row."""
@@ -54,17 +57,16 @@ class EndorsementKeyFile:
         self._read(decode_text(data))
 
     def _read(self, text: str) -> None:
-        try:
-            delimiter = csv.Sniffer().sniff(re.split("[\r\n]", text[:_MAX_SNIFFED_CHARACTERS])[0], ",;\t").delimiter
-        except csv.Error as error:
-            raise BadInput(
-                "line 1 is not a header with several columns",
-                "start the file with the column names, separated by commas, semicolons or tabs",
-            ) from error
+        if not text.strip():
+            raise BadInput("the file is empty", "add a header, and one row for each key")
+        declaration = _SEPARATOR_LINE.match(text)
+        delimiter = declaration[1] if declaration else _detect_delimiter(text)
         rows = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True, strict=True)
-        line_number = 1
+        if declaration:
+            next(rows)
+        line_number = rows.line_num + 1
         try:
-            columns = self._read_header(next(rows, []))
+            columns = self._read_header(next(rows, []), line_number)
             line_number = rows.line_num + 1
             for row in rows:
                 cells = [cell.strip() for cell in row]
@@ -76,12 +78,12 @@ class EndorsementKeyFile:
         except csv.Error as error:
             self.problems[line_number] = f"invalid CSV ({error}); check for a missing quotation mark"
 
-    def _read_header(self, row: list[str]) -> list[str]:
+    def _read_header(self, row: list[str], line_number: int) -> list[str]:
         columns = [_normalize_column_name(cell) for cell in row]
         for option, names in (("node", (self._node_column,)), ("key", self._key_columns)):
             if not set(names) & set(columns):
                 raise BadInput(
-                    f"the header on line 1 has no {' or '.join(names)} column "
+                    f"the header on line {line_number} has no {' or '.join(names)} column "
                     f"(found: {', '.join(columns)[:200] or 'none'})",
                     f"specify the column with --{option}-column",
                 )
@@ -121,6 +123,16 @@ class EndorsementKeyFile:
         return EndorsementKeySpec(
             fingerprint=keys.pop(), node=cells[self._node_column].lower(), labels=labels, tags=tags
         )
+
+
+def _detect_delimiter(text: str) -> str:
+    try:
+        return csv.Sniffer().sniff(re.split("[\r\n]", text[:_MAX_SNIFFED_CHARACTERS])[0], ",;\t").delimiter
+    except csv.Error as error:
+        raise BadInput(
+            "line 1 is not a header with several columns",
+            "start the file with the column names, separated by commas, semicolons or tabs",
+        ) from error
 
 
 def _normalize_column_name(title: str) -> str:

@@ -228,3 +228,8 @@ async def test_join_command_points_to_the_zone(tmp_path: Path, monkeypatch: pyte
         digest = hashlib.sha256(to_der(tree.credentials(rotation_tree.ZONE).roots[0])).hexdigest()
         assert reply.tpm_join_command.endswith(f"--enrollment {address} --root-fingerprint {digest}")
         assert not reply.secret
+
+
+async def test_nul_in_a_label_fails_the_dry_run(root: Controller) -> None:
+    command = import_command(root, "north", f"n1,{key(1)},a\0b", header="node,fingerprint,label.rack")
+    assert "not a valid label value" in await run(root, f"{command} --dry-run", fails=True)
