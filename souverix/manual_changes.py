@@ -13,6 +13,8 @@ from souverix.v1.apply_pb2 import ManualChange
 APPLY_CLIENT: Final = "apply"
 TAKE_OVER_CLIENT: Final = "apply-take-over"
 
+APPLY_CLIENTS = (APPLY_CLIENT, TAKE_OVER_CLIENT)
+
 #: The label that records which owner's files manage a resource.
 OWNER_LABEL: Final = "souverix/owner"
 

@@ -40,7 +40,7 @@ from federation.writes.proposal import Proposal
 from souverix.field_paths import changed_fields
 from souverix.internal.v1.event_pb2 import Provenance
 from souverix.manual_changes import (
-    APPLY_CLIENT,
+    APPLY_CLIENTS,
     MANUAL_DELETION_KEY,
     TAKE_OVER_CLIENT,
     describe_changes,
@@ -83,7 +83,7 @@ class Author(NamedTuple):
     @property
     def is_apply(self) -> bool:
         """Whether the client is `souverixctl apply`."""
-        return self.client in (APPLY_CLIENT, TAKE_OVER_CLIENT)
+        return self.client in APPLY_CLIENTS
 
     def get_stored_reason(self, aspect: Aspect) -> str:
         """Returns the reason for an event of `aspect`. Only declarations that can hide a managed value store one."""

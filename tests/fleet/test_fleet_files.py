@@ -175,6 +175,36 @@ def test_a_node_is_not_pruned_while_it_can_enroll_unnoticed(fleet: Fleet) -> Non
     assert zone.node_ids("mode = LIVE") == ["n1"]
 
 
+def test_the_advice_for_a_node_that_is_not_pruned_can_be_followed(fleet: Fleet) -> None:
+    ctl, zone = fleet.root.ctl, fleet.add_controller("zone")
+    fleet.add_node("n1")
+    ctl("apply --yes -f", commit(fleet, "node: {name: n1, domain: global}"))
+    ctl("set desired-state n1 --config app:log=debug")
+
+    def get_advice() -> str:
+        error = " ".join(ctl("diff --prune -f", commit(fleet), code=ExitCode.FAILED).err.split())
+        return error.split("`")[1].removeprefix("souverixctl ")
+
+    ctl(get_advice())
+    assert get_advice() == "describe node n1"
+
+    ctl("delete node n1")
+    ctl("apply --yes -f", commit(fleet, "node: {name: n2, domain: zone}"))
+    with partitioned(fleet, zone):
+        assert get_advice() == "delete node n2"
+
+
+def test_the_prune_of_an_enrolled_node_is_not_forwarded(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Release 0.1.0 has no dry run in its CLI, and no check in its controller."""
+    fleet.add_node("n1", fleet.add_controller("zone"))
+    fleet.advance(seconds=5)
+    fleet.root.ctl("apply --yes -f", commit(fleet, "node: {name: n1, domain: zone}"))
+    monkeypatch.setattr("souverix.cli.commands.fleet_files.dry_run", lambda _, plan: plan)
+    monkeypatch.setattr("controller.replica.writes.Writer._forward", None)
+
+    assert "is enrolled" in fleet.root.ctl("apply --prune --yes -f", commit(fleet), code=ExitCode.FAILED).err
+
+
 def test_the_plan_warns_about_deletions_that_a_revert_cannot_undo(fleet: Fleet) -> None:
     site = ("domain: {name: site, spec: {parent: global}}", "node: {name: n1, domain: site}")
     fleet.root.ctl("apply --yes -f", commit(fleet, *site, binding("noc")))

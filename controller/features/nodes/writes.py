@@ -41,6 +41,7 @@ from federation.limits.nodes import check_node_spec
 from federation.limits.values import check_id, check_text
 from federation.writes.placement import common_ancestor
 from souverix.internal.v1 import records_pb2
+from souverix.manual_changes import APPLY_CLIENTS
 from souverix.v1 import drift_pb2, node_pb2
 
 #: Maximum length of a waiver's field path, in bytes. Allows for long keys at the maximum document depth.
@@ -86,7 +87,10 @@ class NodeWrites(ServicePart):
             tombstone = records_pb2.Existence(exists=False, reason=request.reason, time=now)
             context.write(location.placement.domain, location.subject, EXISTENCE, tombstone)
 
-        deletion = prepare_change(self._replica, request, caller, decide)
+        deletion, state = prepare_change(self._replica, request, caller, decide), self._replica.state
+        # The write may be forwarded to a controller of release 0.1.0, which would prune any node.
+        if caller.client in APPLY_CLIENTS and (location := find_node(state, deletion.subject, within=deletion.domain)):
+            _check_may_prune(state, location, get_current_freshness(self._replica))
         return await write_node(self._replica, deletion, caller)
 
     async def move_node(self, request: node_pb2.MoveNodeRequest, caller: Caller) -> node_pb2.MoveNodeResponse:
@@ -297,19 +301,24 @@ async def write_node(replica: Replica, change: NodeWrite, caller: Caller, *, wit
 def _check_may_prune(state_view: StateView, location: LocatedNode, freshness: Freshness) -> None:
     """Raises `WrongState` if a machine may still use a node's ID, which a deletion would invalidate forever."""
     domain, subject = location.placement.domain, location.subject
-    if get_lifecycle_stage(LIFECYCLE.read(state_view, domain, subject)) is LifecycleStage.RETIRED:
+    stage, node = get_lifecycle_stage(LIFECYCLE.read(state_view, domain, subject)), subject.partition("/")[2]
+    if stage is LifecycleStage.RETIRED:
         return
     if has_enrolled(state_view, domain, subject):
         problem = "is enrolled"
+        if stage in (LifecycleStage.DECOMMISSIONING_GRACEFUL, LifecycleStage.DECOMMISSIONING_EMERGENCY):
+            remedy = f"complete the decommissioning steps that `souverixctl describe node {node}` lists"
+        else:
+            remedy = f"run `souverixctl set lifecycle {node} start-decommission --reason REASON`"
     elif freshness.is_reachable(domain) is False:
         problem = f"may have enrolled while domain {domain} is disconnected"
+        remedy = f"run `souverixctl delete node {node}` if you know that no machine uses it"
     else:
         return
     raise WrongState(
         f"{subject} {problem}, so it needs decommissioning and is never pruned",
         subject=subject,
-        next_step="declare the node in the files again, or run "
-        f"`souverixctl set lifecycle {subject.partition('/')[2]} start-decommission`",
+        next_step=f"declare the node in the files again, or {remedy}",
     )
 
 

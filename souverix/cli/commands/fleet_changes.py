@@ -327,6 +327,8 @@ def _mark_new_limited_children(changes: Sequence[ResourceChange]) -> list[Resour
 
 def _protect_manual_changes(change: ResourceChange) -> ResourceChange:
     """Blocks a change that would overwrite a manual change or an open conflict."""
+    if (change.kind, change.action) == (NODES, "delete"):
+        return change  # The dry run decides, because --take-over would not help if the node is enrolled.
     if change.blocker or not (overwritten := change.overwritten):
         return change
     if any(manual_change.conflict for manual_change in change.overwritten_changes):
