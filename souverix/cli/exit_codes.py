@@ -29,5 +29,5 @@ class ExitCode(IntEnum):
     STOPPED = 11, "a rollout or job is paused, aborted or expired"
     MANUAL_CHANGE = 12, "`apply` kept a manual change, and applied everything else"
     QUEUED = 13, "a command is queued for air-gapped nodes, and succeeded on all others"
-    HIDDEN = 14, "the resources match the files, but an unmanaged policy or override hides their values"
+    HIDDEN = 14, "the resources match the files, but their values are hidden or held on some nodes"
     INTERRUPTED = 130, "interrupted"

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
@@ -29,6 +29,7 @@ from souverix.cli.commands.fleet_changes import (
 )
 from souverix.cli.commands.fleet_dry_run import dry_run
 from souverix.cli.commands.fleet_rollouts import find_prune_blockers, find_unfinished_rollouts
+from souverix.cli.commands.held_components import HeldComponent, fetch_held_components, show_held_components
 from souverix.cli.commands.hidden_values import fetch_hidden_values, show_hidden_values
 from souverix.cli.commands.node_batches import BatchingWriter
 from souverix.cli.commands.supply.artifacts import ARTIFACTS
@@ -87,6 +88,21 @@ _diff_options = combined(
 )
 
 
+class _Undelivered(NamedTuple):
+    """What keeps the values of applied resources from their nodes."""
+
+    hidden: policy_pb2.FindHiddenValuesResponse = policy_pb2.FindHiddenValuesResponse()
+    held: Sequence[HeldComponent] = ()
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self.hidden.hidden_value_count or self.held)
+
+
+def _fetch_undelivered(session: Session, owner: str, declarations: Sequence[Declaration]) -> _Undelivered:
+    return _Undelivered(fetch_hidden_values(session, owner, declarations), fetch_held_components(session, declarations))
+
+
 @click.command("diff", cls=Verb)
 @_diff_options
 @option("--thorough", "Examine up to 4,000 distinct nodes for each plan. Default: 200.")
@@ -100,7 +116,8 @@ def diff(session: Session, paths: Sequence[Path], prune: bool, take_over: bool, 
     but a rollout is paused or aborted. It is 2 if a file is invalid, and 1 if `apply` would refuse a change for another
     reason than a manual change.
 
-    Values that an unmanaged policy or node override hides are listed too. If nothing else differs, the exit code is 14.
+    Values that an unmanaged policy or node override hides are listed too, and so are components that a safety check
+    holds. If nothing else differs, the exit code is 14.
 
     \b
     souverixctl diff -f fleet/
@@ -109,8 +126,8 @@ def diff(session: Session, paths: Sequence[Path], prune: bool, take_over: bool, 
     plan = plan_changes(session, owner, declarations, prune=prune, take_over=take_over)
     with audit_reason("", TAKE_OVER_CLIENT if take_over else APPLY_CLIENT):
         plan = dry_run(session, plan, thorough=thorough)
-    hidden = fetch_hidden_values(session, owner, declarations)
-    rollouts = _show_plan(session, declarations, plan, hidden)
+    undelivered = _fetch_undelivered(session, owner, declarations)
+    rollouts = _show_plan(session, declarations, plan, undelivered)
     if errors := [change.error for change in plan.changes if change.error and not _is_manual_change(change.error)]:
         summary = f"{len(errors)} of {format_count(len(plan.changes), 'change')} cannot be applied"
         raise ClientError(summary, errors[0].next_step)
@@ -118,7 +135,7 @@ def diff(session: Session, paths: Sequence[Path], prune: bool, take_over: bool, 
         raise click.exceptions.Exit(ExitCode.DIFFERENT)
     if any(map(is_rollout_stopped, rollouts)):
         raise click.exceptions.Exit(ExitCode.STOPPED)
-    if hidden.hidden_value_count:
+    if not undelivered.is_empty:
         raise click.exceptions.Exit(ExitCode.HIDDEN)
 
 
@@ -165,8 +182,9 @@ def apply(session: Session, paths: Sequence[Path], prune: bool, take_over: bool,
     as_apply = partial(audit_reason, reason, TAKE_OVER_CLIENT if take_over else APPLY_CLIENT)
     with as_apply():
         plan = dry_run(session, plan)
-    _show_plan(session, declarations, plan)
     changes = plan.changes
+    undelivered = _Undelivered() if changes else _fetch_undelivered(session, owner, declarations)
+    _show_plan(session, declarations, plan, undelivered)
     new_nodes = (change.after for change in changes if change.kind is NODES and change.before is None)
     for domain in sorted({node.domain for node in new_nodes if node.domain}):
         warn_about_child_controllers(session, domain, "nodes")
@@ -325,10 +343,7 @@ def export(session: Session, directory: Path, domain: str | None, include_subtre
 
 
 def _show_plan(
-    session: Session,
-    declarations: Sequence[Declaration],
-    plan: Plan,
-    hidden: policy_pb2.FindHiddenValuesResponse | None = None,
+    session: Session, declarations: Sequence[Declaration], plan: Plan, undelivered: _Undelivered
 ) -> list[rollout_pb2.Rollout]:
     """Prints a plan. Also prints and returns the unfinished rollouts of unchanged policies."""
     output, changes, documents = session.output, plan.changes, []
@@ -348,8 +363,10 @@ def _show_plan(
         count = format_count(len(changes), "change")
         output.note(f"you cannot apply {len(denied)} of {count} here, such as {denied[0].subject}: {denied[0].denial}")
     rollouts = find_unfinished_rollouts(session, declarations, changes)
+    hidden, held = undelivered
     if not output.is_table:
-        hidden_fields = as_document(hidden) if hidden is not None and hidden.hidden_value_count else {}
+        hidden_fields = as_document(hidden) if hidden.hidden_value_count else {}
+        held_fields = {"heldComponents": [component._asdict() for component in held]} if held else {}
         conflicts = [{"resource": subject, "description": text} for subject, text in plan.conflicts.items()]
         output.document(
             {
@@ -357,6 +374,7 @@ def _show_plan(
                 "conflicts": conflicts,
                 "rollouts": list(map(as_document, rollouts)),
                 **hidden_fields,
+                **held_fields,
             }
         )
         return rollouts
@@ -364,13 +382,13 @@ def _show_plan(
         output.line(styled(f"! {subject}: {description}", "yellow"))
     for rollout in rollouts:
         output.line(styled(f"! policy {scoped_id(rollout)}: {_describe_rollout(rollout)}", "yellow"))
-    if hidden is not None:
-        show_hidden_values(session, hidden)
+    show_hidden_values(session, hidden)
+    show_held_components(session, held)
     if counts := Counter(change.action for change in changes):
         output.note(", ".join(f"{number} to {action}" for action, number in counts.items()))
     elif plan.conflicts:
         output.note("nothing to apply; see `get conflicts --open`")
-    elif hidden is not None and hidden.hidden_value_count:
+    elif not undelivered.is_empty:
         output.note("nothing to apply, but some nodes do not get the values in the files")
     else:
         output.note("nothing to apply; see `rollout status`" if rollouts else "no changes: the fleet matches the files")

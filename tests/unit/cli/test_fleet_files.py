@@ -100,6 +100,7 @@ async def test_applying_the_output_of_get_changes_nothing(
         actual_state={"components": running_app("1.0")},
     )
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=node))
+    controller.on(node_pb2.ListNodesRequest, node_pb2.ListNodesResponse())
     address = await serve(controller)
     for format in ("json", "yaml"):
         printed = await ctl("get", "node", "n1", "-o", format, "--server", address)
