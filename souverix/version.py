@@ -10,3 +10,6 @@ FEATURE_LEVEL = 2
 
 #: The number of releases by which controllers that exchange events may differ.
 MAX_SKEW_LEVELS = 3
+
+#: The metadata key of a VERSION_SKEW error that names a node whose controller would erase its configuration keys.
+UNPROTECTED_NODE_KEY = "unprotected_node"

@@ -48,6 +48,12 @@ def find_latest_report(state_view: StateView, domain: str, subject: str) -> Writ
     return held or state_view.winner(as_key((domain, subject, ACTUAL_STATE)))
 
 
+def has_report_from(state_view: StateView, domain: str, subject: str, source: str) -> bool:
+    """Returns whether the stored report of a node ("nodes/{id}") comes from the state directory with ID `source`."""
+    reports = state_view.siblings(as_key((domain, subject, ACTUAL_STATE)))
+    return any(report.event().report_source == source for report in reports)
+
+
 def select_latest_report(state_view: StateView, winners: Winners) -> Write[ActualState] | None:
     """Like `find_latest_report`, for a node whose winning writes have already been read."""
     local, published = winners.get(LOCAL_REPORT), winners.get(ACTUAL_STATE)

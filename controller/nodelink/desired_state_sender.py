@@ -13,6 +13,7 @@ from controller.fleet.assignment.report import read_latest_report
 from controller.fleet.dispatch.desired_state import DesiredStates, MaintainedState
 from controller.fleet.dispatch.permits import find_recheck_ms
 from controller.fleet.gate import rules
+from controller.fleet.held_reports import has_report_from
 from controller.fleet.state_view import set_time
 from controller.fleet.supply.config_files import add_labels
 from controller.fleet.supply.pin_rotations import collect_pin_rotations
@@ -108,7 +109,7 @@ class DesiredStateSender:
                         node_link, requeue_s = self._links.get(node), None
                         if node_link is not None and _is_ready(node_link):
                             self._send_rotations(node_link)
-                            target = self._desired_states.maintained_state(node_link.domain, node, gate)
+                            target = self._build_target(node_link, gate)
                             config = _add_deadlines(target) if node_link.supports_start_deadlines else target.apply
                             state = self._replica.state
                             add_labels(state, node_link.domain, f"nodes/{node}", config)
@@ -138,6 +139,20 @@ class DesiredStateSender:
                 if self._permits.is_due(is_idle=self._nodes.is_idle):
                     await self._commit_permits(journal)
                 await self._nodes.wait()
+
+    def _build_target(self, link: Link, gate: rules.Gate) -> MaintainedState:
+        """Returns the state to send. It is empty if it has a configuration, and the agent has not reported yet.
+
+        The guard protects a component's existing keys only if it knows them. An agent can connect before its first
+        report, and the report of another state directory may describe another machine.
+        """
+        target = self._desired_states.maintained_state(link.domain, link.node, gate)
+        has_configuration = any(component.HasField("document") for component in target.apply.components.values())
+        if has_configuration and not has_report_from(
+            self._replica.state, link.domain, f"nodes/{link.node}", link.source
+        ):
+            return MaintainedState(action_pb2.ResolvedConfig(), awaits_report=True)
+        return target
 
     def _review_permit(self, link: Link, target: MaintainedState, now_ms: int) -> float:
         """Queues any write that a grouped node's permit needs, and returns the seconds until the next review."""

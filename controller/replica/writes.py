@@ -20,13 +20,14 @@ from controller.fleet.audit.entries import audit_drafts, audit_forwarding, audit
 from controller.fleet.audit.names import audit_resource_name
 from controller.fleet.named_fields import find_named_conflicts, is_update
 from controller.fleet.provenance import Author, derive_provenance
+from controller.fleet.skew.builds import is_lagging, read_build
 from controller.fleet.skew_admission import VersionSkewChecker
 from controller.fleet.twin.freshness import PeerReachability
 from controller.replica.durability import DurabilityTracker, EventPosition
 from controller.replica.journal import Journal
 from controller.replica.read_your_writes import WriteArrivalWaiter
 from controller.scheduling.sliced_scan import iter_in_slices
-from federation.errors import DomainOutOfScope, InvalidField, InvalidWrite, RequestIdReused
+from federation.errors import DomainOutOfScope, FederationError, InvalidField, InvalidWrite, RequestIdReused
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Aspect, Key, StreamId
 from federation.events.merge import compute_conflict_id
@@ -43,6 +44,7 @@ from souverix.internal.v1.event_pb2 import Commit
 from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
 from souverix.v1 import receipt_pb2
 from souverix.v1.build_pb2 import Build
+from souverix.version import FEATURE_LEVEL
 
 #: Maximum length of a request_id. UUIDs and hashes fit easily.
 MAX_REQUEST_ID_BYTES = 128
@@ -157,6 +159,8 @@ class WriteCall(NamedTuple):
     #: For a batch, the request IDs of the items in `request`. The parts of a split batch share its `request_id`, from
     #: which the master-of-record derives the same item IDs however a retry is split.
     item_request_ids: Sequence[str] = ()
+    #: The errors of `decide` that an older master-of-record would not raise, and that therefore prevent forwarding.
+    newer_errors: tuple[type[FederationError], ...] = ()
 
     @property
     def write_keys(self) -> list[RequestKey]:
@@ -364,6 +368,7 @@ class Writer:
         if call.needs_authority:
             decision = self._route(call, proposal.identity.controller)
             if decision.route is WriteRoute.FORWARD:
+                self._check_for_older_master(call, proposal, decision.master_of_record)
                 if not call.validate_only:
                     record = call.caller.audit_record(call.method, call.request, resource=call.resource)
                     audit_forwarding(proposal, record, call.domain, decision.master_of_record)
@@ -414,6 +419,20 @@ class Writer:
             closed_conflicts=closed_conflicts,
             is_unchanged=unchanged,
         )
+
+    def _check_for_older_master(self, call: WriteCall, proposal: Proposal, master_of_record: str) -> None:
+        """Tries a write here if its master-of-record runs an older release. Raises only `call.newer_errors`."""
+        domain = self._state.authority.find_domain_served_by(master_of_record)
+        if not (call.newer_errors and domain and is_lagging(read_build(self._state, domain), FEATURE_LEVEL)):
+            return
+        savepoint = proposal.mark()
+        try:
+            call.decide(WriteContext(proposal, call.caller.principal, unconfirmed=False, assumes_link_up=True))
+        except (FederationError, ServiceError) as error:
+            if isinstance(error, call.newer_errors):
+                raise
+        finally:
+            proposal.revert(savepoint)
 
     def _route(self, call: WriteCall, controller: str) -> WriteDecision:
         """Decides whether to execute the write locally or forward it to the master-of-record."""

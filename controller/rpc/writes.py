@@ -12,6 +12,7 @@ from controller.fleet.named_fields import is_update
 from controller.fleet.state_view import StateView
 from controller.replica.replica import Replica
 from controller.replica.writes import ForwardedWriteResult, LocalWriteResult, WriteCall, WriteContext
+from controller.rpc.admission.key_checks import KeysUnprotected
 from controller.rpc.admission.severity_checks import ReviewNeeded
 from controller.rpc.admission.table import AdmissionChecker
 from controller.rpc.request_fields import check_enums, check_selections
@@ -19,7 +20,16 @@ from controller.rpc.template_checks import TemplateChecker
 from controller.sync.autonomy import is_autonomy_restricted
 from federation.errors import AuthorityError, WrongState
 from federation.state.state import FederationState
+from souverix.v1 import node_pb2, policy_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
+
+#: The requests that can give a node its first configuration. Their handlers have no effect besides their events.
+_DECLARING_REQUESTS = (
+    policy_pb2.CreatePolicyRequest,
+    policy_pb2.UpdatePolicyRequest,
+    node_pb2.UpdateNodeRequest,
+    node_pb2.MoveNodeRequest,
+)
 
 
 async def write(
@@ -93,6 +103,7 @@ async def write(
             validate_only=request.validate_only,
             durable_at=request.durable_at,
             item_request_ids=item_request_ids,
+            newer_errors=(KeysUnprotected,) if isinstance(request, _DECLARING_REQUESTS) else (),
         ),
     )
     if isinstance(result, ForwardedWriteResult):

@@ -225,6 +225,7 @@ class Agent:
         """Runs the agent until `stop` is set, even if no controller is reachable. Raises StateUnavailable."""
         await first_done(self._applier.secrets.restore(), stop.wait())
         await self._commands.recover()
+        self._try_write(self._reporter.report_new_components)
         fence = self._identity.fence
         self._log.info(
             "agent_started",

@@ -4,6 +4,7 @@ Controllers, agents, the CLI and the updater service's state machine are real. O
 `before_change` hook are simulated, because fleet tests start no processes.
 """
 
+import json
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -32,7 +33,7 @@ class Daemon:
 
     host: Host
 
-    def __init__(self, name: str, config_file: Path) -> None:
+    def __init__(self, name: str, config_file: Path, configuration: object = None) -> None:
         self.name, self.config_file = name, config_file
         self.version = "1.0"
         #: While this is true, the hook postpones changes.
@@ -48,7 +49,7 @@ class Daemon:
         self.restarts: list[tuple[float, str]] = []
         #: The verb of each call of the hook.
         self.hook_calls: list[str] = []
-        config_file.write_text("{}")
+        config_file.write_text(json.dumps(configuration or {}))
 
     @property
     def is_up(self) -> bool:
@@ -101,9 +102,11 @@ class Sites:
         self._daemons: dict[str, Daemon] = {}
         patch_updater_service(patch, self._run_program)
 
-    def add_node(self, name: str, controller: Controller | None = None, **labels: str) -> Daemon:
-        """Adds a node with the given labels at `controller`, or at the root."""
-        daemon = self._daemons[name] = Daemon(name, self.fleet.directory / f"{name}.json")
+    def add_node(
+        self, name: str, controller: Controller | None = None, *, configuration: object = None, **labels: str
+    ) -> Daemon:
+        """Adds a node with the given labels and existing configuration at `controller`, or at the root."""
+        daemon = self._daemons[name] = Daemon(name, self.fleet.directory / f"{name}.json", configuration)
         component = {"updater": "/bin/true", "before_change": str(_HOOK), "environment": {"NODE": name}}
         daemon.host = self.fleet.add_node(name, controller, settings={"components.sip": component})
         if labels:
@@ -112,10 +115,10 @@ class Sites:
         self.wait(3)
         return daemon
 
-    def add_exporter(self, daemon: Daemon) -> Daemon:
+    def add_exporter(self, daemon: Daemon, *, configuration: object = None) -> Daemon:
         """Adds the second component `exporter` to the node of `daemon`."""
         name = f"{daemon.name}-exporter"
-        exporter = self._daemons[name] = Daemon(name, self.fleet.directory / f"{name}.json")
+        exporter = self._daemons[name] = Daemon(name, self.fleet.directory / f"{name}.json", configuration)
         component = {"updater": "/bin/true", "environment": {"NODE": name}}
         daemon.host.stop()
         daemon.host.configure({"components.exporter": component})

@@ -1,12 +1,19 @@
 """An omission is not an instruction to remove a protection or a node's data."""
 
+import asyncio
 import json
+import shutil
 from typing import Any
 
 import pytest
 
+from souverix.cli.exit_codes import ExitCode
+from souverix.node.main import main as souverix_node
 from souverix.node.updates.updater import CallResult
+from souverix.node.work.reporter import Reporter
 from tests.fleet.fleet import Controller, Fleet
+from tests.fleet.levels import restart_at_level
+from tests.fleet.runtime import run_command
 from tests.fleet.sites import Daemon, Sites
 from tests.support.builders.signers import Signer
 
@@ -127,3 +134,113 @@ def test_a_held_revision_does_not_become_a_rollback_target(sites: Sites) -> None
     sites.wait(120)
 
     assert EXISTING.items() <= read_configuration(node).items()
+
+
+def delay_first_reports(patch: pytest.MonkeyPatch) -> None:
+    """Makes agents connect before they report, as they do while their inventory is being collected."""
+    run = Reporter.run
+
+    async def run_later(reporter: Reporter, stop: asyncio.Event, interval_s: float) -> None:
+        with pytest.MonkeyPatch.context() as silence:
+            silence.setattr(Reporter, "report_actual_state", lambda *_, **__: None)
+            await asyncio.sleep(100)
+        await run(reporter, stop, interval_s)
+
+    patch.setattr(Reporter, "run", run_later)
+
+
+def test_a_node_gets_no_configuration_before_its_first_report(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
+    sites.ctl("create policy global/logging --config sip:log=info")
+    delay_first_reports(monkeypatch)
+    node = sites.add_node("n1", configuration=EXISTING)
+    sites.wait(150)
+    assert read_configuration(node) == EXISTING
+    assert "existing keys port, trunk" in sites.ctl("get drift n1").out
+
+
+def test_the_report_of_replaced_hardware_is_no_evidence(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = sites.add_node("n1")
+    sites.ctl("set domain global --drift-correction correct --yes")
+    sites.ctl("create policy global/logging --config sip:log=info")
+    sites.wait(30)
+    node.host.stop()
+    sites.ctl("set lifecycle n1 enter-maintenance --duration 1h --reason repair")
+    sites.ctl("set lifecycle n1 replace-hardware --hardware-serial SX2 --reason repair")
+    shutil.rmtree(node.host.data_dir)
+    token = sites.fleet.root.create_token("--node", "n1")
+    files = ("--config", node.host.settings_file, "--state-dir", node.host.data_dir)
+    run_command(souverix_node, ("join", token, "--replace", *files))
+    node.config_file.write_text(json.dumps(EXISTING))
+    delay_first_reports(monkeypatch)
+    node.host.start()
+    sites.wait(5)
+    sites.ctl("set lifecycle n1 leave-maintenance", code=None)
+    sites.wait(150)
+    assert read_configuration(node) == EXISTING
+    assert "existing keys port, trunk" in sites.ctl("get drift n1").out
+
+
+def test_a_component_that_is_added_later_keeps_its_keys(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = sites.add_node("n1")
+    sites.ctl("create policy global/logging --config exporter:log=info --yes")
+    sites.wait(10)
+    delay_first_reports(monkeypatch)
+    monkeypatch.setattr(Reporter, "report_new_components", lambda _: None)  # As in release 0.1.0.
+    exporter = sites.add_exporter(node, configuration=EXISTING)
+    sites.wait(150)
+    assert read_configuration(exporter) == EXISTING
+
+
+def test_a_node_that_only_stored_a_configuration_keeps_the_keys_of_its_first_component(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host = sites.fleet.add_node("n1")
+    sites.ctl("set domain global --drift-correction correct --yes")
+    sites.ctl("create policy global/logging --config exporter:log=info --yes")
+    sites.wait(10)
+    daemon = Daemon("n1", sites.fleet.directory / "unused.json")
+    daemon.host = host
+    delay_first_reports(monkeypatch)
+    exporter = sites.add_exporter(daemon, configuration=EXISTING)
+    sites.wait(150)
+    assert read_configuration(exporter) == EXISTING
+
+
+def test_a_write_is_refused_if_an_older_controller_would_erase_keys(sites: Sites) -> None:
+    zone = sites.fleet.add_controller("zone")
+    node = add_configured_node(sites, zone)
+    restart_at_level(sites.fleet, 1, zone)
+    sites.ctl("create policy global/radio --node-tag radio --config sip:log=info --yes")
+
+    sites.commit("1.0", None, log="info")
+    for command in (f"diff -f {sites.file}", f"apply --yes -f {sites.file}"):
+        plan = sites.ctl(command, code=ExitCode.FAILED).out
+        assert "existing keys port, trunk" in plan
+        assert "will not be updated" not in plan
+    with pytest.MonkeyPatch.context() as patch:  # The zone has this build's checks, which 0.1.0 lacks.
+        patch.setattr("controller.replica.writes.Writer._forward", None)
+        for command in (
+            "create policy global/logging --config sip:log=info --yes --allow-version-skew",
+            "create policy zone/logging --config sip:log=info --yes",
+            "set desired-state n1 --config sip:log=info",
+            "set node n1 --tag radio",
+        ):
+            assert "existing keys port, trunk" in " ".join(sites.ctl(command, code=ExitCode.CONFLICT).err.split())
+
+    sites.ctl("create policy global/logging --config sip:log=info --config-mode replace --yes")
+    sites.wait(30)
+    assert read_configuration(node) == {"log": "info"}
+
+
+def test_diff_and_apply_list_held_components(sites: Sites) -> None:
+    add_configured_node(sites)
+    sites.push("1.0", None, log="info")
+    sites.wait(30)
+
+    for output in (sites.ctl("diff -f", sites.file, code=ExitCode.HIDDEN), sites.run_ci()):
+        assert "! node n1: the first declared configuration of sip would erase" in output.out
+        assert "the fleet matches" not in output.err
+
+    sites.file.write_text("policy: {name: global/other}")
+    sites.ctl("apply -f", sites.file)
+    sites.ctl("diff -f", sites.file)

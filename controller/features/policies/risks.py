@@ -7,7 +7,7 @@ from google.protobuf.struct_pb2 import Struct
 from controller.features.rollouts.plan import format_name_list
 from controller.features.rollouts.waves import Rows
 from controller.fleet.assignment.assigned import AssignedNode
-from controller.fleet.assignment.guard import render
+from controller.fleet.assignment.guard import find_unguarding_controller, render, why_keys_erased
 from controller.fleet.assignment.resolution import find_bypassed_approval
 from controller.fleet.configuration_drift import format_path
 from controller.fleet.desired.effective import EffectiveState
@@ -41,7 +41,7 @@ class NodeUpdate:
         held: Mapping[str, str] | None = None,
     ) -> None:
         self._node, self._can_read, self._supply_policy = node, can_read, node.assignments.supply_policy
-        self._previous_state = before
+        self._previous_state, self._new_state = before, after
         self._previously_declared, self._declared = before.desired.components, after.desired.components
         self._before = render(
             before,
@@ -82,6 +82,10 @@ class NodeUpdate:
             if name in self._after.held:
                 # `reason` assumes that the new spec is assigned, but lifting the hold can deliver an earlier revision.
                 yield f"{name} is held after a restore, and will not be updated until the hold ends"
+            elif reason == why_keys_erased(self._new_state, report.get_component_state(name)) and (
+                controller := find_unguarding_controller(self._node.state_view, self._node.domain)
+            ):
+                yield f"{controller} may be too old to hold {name}: {reason}"
             else:
                 yield f"{name} will not be updated: {reason}"
         for name in self._changed_names:

@@ -15,7 +15,8 @@ from controller.fleet.configuration_drift import compute_configuration_hash, fla
 from controller.fleet.desired.effective import EffectiveState, GovernedField
 from controller.fleet.documents import get_value, leaf_paths
 from controller.fleet.drift_waivers import CONFIGURATION_FIELD
-from controller.fleet.state_view import summarize_names
+from controller.fleet.skew.builds import is_lagging, read_build
+from controller.fleet.state_view import StateView, committed_state, summarize_names
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from souverix.component_versions import explain_irreversible
 from souverix.settings.applications import REMOVALS
@@ -26,6 +27,9 @@ OVERRIDE = "the node's override"
 
 #: Maximum number of configuration keys that a reason names.
 MAX_NAMED_KEYS = 10
+
+#: The first feature level at which a controller applies `why_keys_erased`.
+KEY_GUARD_LEVEL = 2
 
 #: The states of an update that leaves, or may leave, the previous configuration in place.
 _UNDONE_STATES = (
@@ -188,6 +192,16 @@ def why_keys_erased(effective: EffectiveState, state: node_pb2.ComponentState) -
         f"{summarize_names(erased_keys, MAX_NAMED_KEYS)}; declare these keys, set them to null, or replace the "
         "configuration with --config-mode replace"
     )
+
+
+def find_unguarding_controller(state_view: StateView, domain: str) -> str:
+    """Returns the controller that serves a domain's nodes if it may be too old to hold them for `why_keys_erased`."""
+    state = committed_state(state_view)
+    controller = next(iter(state.authority.controllers_on_path(domain)), state.controller)
+    own_domain = state.authority.find_domain_served_by(controller)
+    if controller == state.controller or own_domain is None:
+        return ""
+    return controller if is_lagging(read_build(state_view, own_domain), KEY_GUARD_LEVEL) else ""
 
 
 def may_have_own_configuration(state: node_pb2.ComponentState) -> bool:

@@ -23,6 +23,7 @@ from controller.fleet.assignment.restore_holds import (
     read_restore_hold,
     read_template_labels,
 )
+from controller.fleet.held_reports import has_report_from
 from controller.fleet.state_view import StateView, committed_state, get_authority_table
 from federation.events.aspects import ACTUAL_STATE, PLACEMENT, RESTORE_HOLD
 from federation.events.clock import hlc_to_ms
@@ -44,8 +45,7 @@ def awaits_first_report(state_view: StateView, identity: Identity, domain: str, 
     """
     if identity.incarnation == FIRST_INCARNATION:
         return False
-    reports = state_view.siblings(Key(domain, subject, ACTUAL_STATE))
-    is_latest = any(report.event().report_source == source for report in reports)
+    is_latest = has_report_from(state_view, domain, subject, source)
     return not is_latest and _is_first_report(state_view, identity, domain, subject)
 
 

@@ -156,7 +156,7 @@ class DesiredStates:
 
     def _build_offer(self, node: AssignedNode, offers: Sequence[Change], gate: Gate) -> MaintainedState:
         """Builds the state that delivers the changes which the gate allows."""
-        names = {name for offer in offers for name in offer.components or ()}
+        names = {name for offer in offers for name in offer.components or () if not _is_unchecked(node, name)}
         steps = [offer.step for offer in reversed(offers) if offer.step is not None]
         limited_specs = {
             name: spec
@@ -308,6 +308,17 @@ class DesiredStates:
                 component.payload_digest = component.release.content.digest
             elif is_enforced and version:
                 component.release.rejection = f"{name} {version} has no artifact"
+
+
+def _is_unchecked(node: AssignedNode, name: str) -> bool:
+    """Returns whether a component's configuration could take effect only on a component that the guard has not seen.
+
+    The node that wrote the report would ignore it. But its agent may have restarted since, with a new component.
+    """
+    spec, actual = node.rendered.components.get(name), node.report.actual
+    if spec is None or spec.updater or not spec.HasField("configuration") or actual.stores_documents:
+        return False
+    return node.report.component(name) is None and node.report.is_missing(name)
 
 
 def _resolve_assigned_release(node: AssignedNode, name: str, version: str) -> NodeRelease | None:

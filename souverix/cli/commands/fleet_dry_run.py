@@ -17,6 +17,7 @@ from souverix.client import StatusCode
 from souverix.client.errors import ApiError, BadInput
 from souverix.v1 import policy_pb2
 from souverix.v1.dry_run_pb2 import PlannedOutcome, PlanWritesRequest
+from souverix.version import UNPROTECTED_NODE_KEY
 
 #: A message is sent once it has this size. With one more request, it stays below the message size limit.
 MESSAGE_BYTES = 512 * 1024
@@ -88,9 +89,11 @@ def _add_outcomes(session: Session, change: ResourceChange, outcomes: Sequence[P
     fields: dict[str, Any] = {}
     for outcome in outcomes:
         if outcome.HasField("error"):
-            # A write is sent even so, because its master-of-record may know more than this controller. A prune is not.
+            # A write is sent even so, because its master-of-record may know more than this controller. A prune is not,
+            # nor a write that erases keys, which an older master-of-record would accept.
             error = to_api_error(outcome.error, _METHOD, session.connection.address)
-            fields.setdefault("blocker" if change.action == "delete" else "refusal", error)
+            is_destructive = change.action == "delete" or UNPROTECTED_NODE_KEY in error.metadata
+            fields.setdefault("blocker" if is_destructive else "refusal", error)
         if outcome.HasField("denial"):
             fields.setdefault("denial", outcome.denial.message)
         if outcome.HasField("preview"):

@@ -102,6 +102,10 @@ class DeclaredValues:
         }
         self._store(self._components | requested)
 
+    def forget(self, names: Collection[str]) -> None:
+        """Durably forgets what was declared for components."""
+        self._store({name: values for name, values in self._components.items() if name not in names})
+
     def get_repair(self, name: str) -> str:
         """Returns the ID of the command that is repairing a component, or an empty string."""
         return self._components[name].repair if name in self._components else ""

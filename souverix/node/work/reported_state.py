@@ -7,7 +7,7 @@ rather than the last observation, so gradual drift is still reported eventually.
 
 import hashlib
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -70,9 +70,15 @@ def compute_fingerprint(state: node_pb2.ActualState) -> str:
             stable_fields.relay.ClearField(field)
     return json.dumps({
         "digest": hashlib.sha256(stable_fields.SerializeToString(deterministic=True)).hexdigest(),
+        "components": [component.name for component in state.components if not component.is_unmanaged],
         "report_s": state.report_time.ToMicroseconds() / US_PER_S,
         **{name: quantity.read(state) for name, quantity in _QUANTITIES.items()},
     })  # fmt: skip
+
+
+def find_new_components(names: Iterable[str], last_fingerprint: str) -> set[str]:
+    """Returns those of `names` that had no updater in the last reported state, if there is such a state."""
+    return set(names).difference(json.loads(last_fingerprint).get("components", ())) if last_fingerprint else set()
 
 
 def needs_report(fingerprint: str, last_fingerprint: str, max_age_s: float) -> bool:

@@ -16,7 +16,7 @@ from souverix.node.storage.configuration import ConfigurationStore
 from souverix.node.storage.identity import AgentIdentity
 from souverix.node.work.components import Components
 from souverix.node.work.local_events import LocalEvents
-from souverix.node.work.reported_state import MIN_CLOCK_STEP_S, compute_fingerprint, needs_report
+from souverix.node.work.reported_state import MIN_CLOCK_STEP_S, compute_fingerprint, find_new_components, needs_report
 from souverix.node.work.script_catalog import build_catalog_blob
 from souverix.trust.documents import document_to_struct
 from souverix.v1 import node_pb2, script_pb2
@@ -136,6 +136,17 @@ class Reporter:
         if previous_version and version not in ("", previous_version):
             versions = {"version": version, "previous_version": previous_version}
             self.events.emit("firmware_updated", values=versions)
+
+    def report_new_components(self) -> None:
+        """Reports the state if the last report lacks a component. Raises StateUnavailable.
+
+        Call this before connecting. The controller reads the backlog before it sends a desired state, and so cannot
+        overwrite the component's configuration unseen.
+        """
+        if names := find_new_components(self.components.names, self.identity.reported_state()):
+            # A configuration that the agent has merely stored was never applied to the component.
+            self.configuration.declared_values.forget(names.intersection(self.configuration.names))
+            self.report_actual_state()
 
     def report_actual_state(self, *, force: bool = False) -> None:
         """Reports the node's components and health if they changed or `force` is set. Raises StateUnavailable."""

@@ -57,6 +57,7 @@ async def test_a_node_gets_its_desired_state_when_it_connects_and_after_each_cha
     await declare_version(controller, "1.0.0", log="info")
     agent = ScriptedAgent(controller)
     await agent.handshake()
+    await agent.send(report=build_report(1, "0.9"))  # A configuration waits for the first report.
     first = await receive_desired_state(agent)
     assert (first.components["app"].target_version, first.policy, first.policy_version) == (
         "1.0.0",

@@ -125,6 +125,8 @@ async def test_configuration_is_recorded_before_it_is_sent(controller: Controlle
     await set_attestation_policy(controller, "configuration")
     agent = ScriptedAgent(controller)
     await agent.handshake()
+    await agent.send(report=build_report(1, "1.0"))
+    await until(lambda: controller.body(ROOT, "nodes/n1", ACTUAL_STATE) is not None)
     document = Struct()
     document.update({"mode": "strict"})
     override = node_pb2.DesiredState(components={"app": node_pb2.ComponentSpec(configuration=document)})
