@@ -11,12 +11,10 @@ from copy import deepcopy
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.fleet.state_view import StateView, committed_state, get_authority_table
-from federation.events.aspects import LOG_ROLLED_BACK
 from federation.events.clock import hlc_to_ms
-from federation.events.identifiers import Identity, Key, Lane
-from federation.events.incarnations import is_restored
+from federation.events.identifiers import Identity, Key
 from federation.state.dropped_events import MAX_NAME_LENGTH, MAX_TRACKED_EVENTS
-from federation.state.restores import is_valid_restore_record
+from federation.state.recovery import find_last_restore, is_valid_restore_record, rollback_record_key
 from federation.state.state import FederationState
 from souverix.internal.v1 import records_pb2
 
@@ -35,11 +33,6 @@ RECENT_RESTORE_MS = 30 * 86_400_000
 
 #: The end of the year 9999. A faulty clock can produce later timestamps, which cannot be formatted.
 _LAST_SECOND = 253_402_300_799
-
-
-def rollback_record_key(domain: str, controller: str) -> Key[records_pb2.LogRolledBack]:
-    """Returns the state key of a controller's rollback record."""
-    return Key(domain, f"controllers/{controller}", LOG_ROLLED_BACK)
 
 
 def get_latest_record(state_view: StateView, domain: str) -> records_pb2.LogRolledBack | None:
@@ -102,30 +95,12 @@ def has_unrecorded_restore(state_view: StateView, identity: Identity) -> bool:
     restore.
     """
     state = committed_state(state_view)
-    restore_incarnation = _last_restore(state, identity)
+    restore_incarnation = find_last_restore(state, identity)
     if not restore_incarnation:
         return False
     records = _iter_records(state_view, identity.domain, identity.controller)
     is_in_tree = state.authority.get_path(identity.domain) is not None
     return is_in_tree and all(record.incarnation < restore_incarnation for record in records)
-
-
-def _last_restore(state: FederationState, identity: Identity) -> str:
-    """Returns the latest incarnation that was started by a restore and may have no valid record, or ""."""
-    revoked_incarnation = state.validity.restrictions.revoked_incarnation(identity.controller)
-    if identity.incarnation > revoked_incarnation and is_restored(identity.incarnation):
-        return identity.incarnation
-    if not revoked_incarnation or identity.incarnation <= revoked_incarnation:
-        return ""
-    # A revocation invalidates any restore record that the parent had not received, but recovery mode must continue.
-    invalidated_incarnations = (
-        stream.origin.incarnation
-        for stream, stream_state in state.own_streams().items()
-        if stream.domain == identity.domain
-        and stream.lane in (Lane.CONTROL, LOG_ROLLED_BACK.lane)
-        and not stream_state.applied
-    )
-    return max(filter(is_restored, invalidated_incarnations), default="")
 
 
 def build_rollback_record(

@@ -27,6 +27,8 @@ children that joined after the backup. Like every restored controller, it also r
 record is complete (`controller.pki.restore_proof`). A root with no known children replaces its domain keys immediately,
 in case a forgotten child has them.
 
+`federation.state.recovery` derives the phase from these records, and lists what each phase forbids.
+
 This design is specific to Souverix.
 """
 
@@ -36,11 +38,12 @@ from controller.fleet import log_rollback
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.secret_keys import lost_exclusion_count, published_key
 from controller.fleet.state_view import StateView, get_authority_table
-from federation.errors import InRecoveryMode, InvalidWrite
+from federation.errors import InvalidWrite
 from federation.events.aspects import CATCH_UP_TARGET, STREAM_REVOKED
 from federation.events.identifiers import Identity, Key, Lane, Origin, StreamId
 from federation.events.merge import context_after
-from federation.rules.authority import AuthorityTable, has_or_awaits_controller
+from federation.rules.authority import AuthorityTable
+from federation.state.recovery import Action, RecoveryStatus, may_have_children, rollback_record_key
 from federation.state.state import FederationState
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
@@ -52,8 +55,6 @@ from souverix.internal.v1.records_pb2 import CatchUpTarget, LogRolledBack, Strea
 from souverix.v1 import audit_pb2
 from souverix.v1.authority_pb2 import AuthorityRecord
 
-PREVIEW_COMMAND = "souverixctl federation confirm-membership --dry-run"
-
 
 def descendant_controllers(tree: AuthorityTable, domain: str) -> Iterator[AuthorityRecord]:
     """Yields the authority record of every descendant of `domain` that has a controller, including retired domains."""
@@ -61,55 +62,6 @@ def descendant_controllers(tree: AuthorityTable, domain: str) -> Iterator[Author
         for record in records.values():
             if record.controller and record.domain != domain and tree.is_within(record.domain, domain):
                 yield record
-
-
-def may_have_children(tree: AuthorityTable, domain: str) -> bool:
-    """Returns whether a descendant of `domain` has a controller, or awaits one whose join a restore may have lost."""
-    return any(
-        has_or_awaits_controller(record) and record.domain != domain and tree.is_within(record.domain, domain)
-        for records in (tree.records, tree.retired)
-        for record in records.values()
-    )
-
-
-def has_unfinished_recovery(state: FederationState, identity: Identity) -> bool:
-    """Returns whether a controller was restored, and has neither caught up with its parent nor been confirmed."""
-    return (
-        log_rollback.has_unrecorded_restore(state, identity)
-        or unfinished_recovery_record(state, identity.domain) is not None
-    )
-
-
-def is_recovering(state: FederationState, identity: Identity) -> bool:
-    """Returns whether the controller that owns `state`, and writes as `identity`, is in recovery mode."""
-    return has_unfinished_recovery(state, identity) and may_have_children(state.authority, identity.domain)
-
-
-def may_lack_own_events(state: FederationState, identity: Identity) -> bool:
-    """Returns whether this controller was restored, and has peers that may still return its lost events."""
-    has_parent = len(state.authority.get_path(identity.domain) or ()) > 1
-    if not has_parent:
-        return is_recovering(state, identity)
-    return log_rollback.has_unrecorded_restore(state, identity) or bool(
-        unfinished_recovery_record(state, identity.domain)
-    )
-
-
-def require_not_recovering(state: FederationState, identity: Identity, action: str) -> None:
-    """Raises `InRecoveryMode` if this controller is in recovery mode. `action` is a verb phrase for the error
-    message.
-    """
-    if is_recovering(state, identity):
-        raise recovery_mode_error(identity.controller, action)
-
-
-def recovery_mode_error(controller: str, action: str) -> InRecoveryMode:
-    """Returns the error for an action that `controller` does not perform in recovery mode."""
-    return InRecoveryMode(
-        f"{controller} is in recovery mode after a restore and cannot {action}",
-        controller=controller,
-        next_step=f"review and confirm the membership on {controller}: {PREVIEW_COMMAND}",
-    )
 
 
 def unfinished_recovery_record(state_view: StateView, domain: str) -> LogRolledBack | None:
@@ -156,7 +108,7 @@ def has_due_records(state: FederationState, identity: Identity) -> bool:
         or any(deferred_revocations.iter_due_regrants(state, identity))
         or _has_caught_up(state, identity.domain)
         or any(_children_awaiting_target(state, identity))
-        or any(_iter_due_cuts(state, identity))
+        or any(deferred_revocations.iter_due_cuts(state, identity))
         or any(_iter_due_revocation_targets(state, identity))
     )
 
@@ -184,7 +136,7 @@ def write_due_records(proposal: Proposal) -> None:
         _write_record(proposal, record, "recovery.ended", "caught up with the parent")
     elif waiting_child := next(_children_awaiting_target(state, identity), None):
         _write_catch_up_target(proposal, *waiting_child)
-    elif revocation := next(_iter_due_cuts(state, identity), None):
+    elif revocation := next(deferred_revocations.iter_due_cuts(state, identity), None):
         _write_cut(proposal, revocation)
     elif revocation := next(_iter_due_revocation_targets(state, identity), None):
         deferred_revocations.write_target(proposal, revocation)
@@ -212,18 +164,14 @@ def confirm(write: WriteEvent, proposal: Proposal, *, replace_key: bool) -> None
     """
     identity = proposal.identity
     record = _build_completed_record(proposal, replace_key=replace_key)
-    write(*log_rollback.rollback_record_key(identity.domain, identity.controller), record)
+    write(*rollback_record_key(identity.domain, identity.controller), record)
     for revocation in deferred_revocations.list_own_deferred(proposal.state):
         subject, cut = f"controllers/{revocation.controller}", build_cut(proposal.state, revocation)
         write(revocation.domain, subject, STREAM_REVOKED, cut)
 
 
-def _iter_due_cuts(state: FederationState, identity: Identity) -> Iterator[StreamRevocation]:
-    return deferred_revocations.iter_due_cuts(state, is_recovering=is_recovering(state, identity))
-
-
 def _iter_due_revocation_targets(state: FederationState, identity: Identity) -> Iterator[StreamRevocation]:
-    if not is_recovering(state, identity):
+    if not RecoveryStatus(state, identity).forbids(Action.SET_CHILD_TARGET):
         yield from deferred_revocations.iter_due_targets(state, identity)
 
 
@@ -278,7 +226,7 @@ def _write_record(proposal: Proposal, record: LogRolledBack, action: str, messag
         message=message,
         details={"incarnation": str(record.incarnation)},
     )
-    proposal.write(*log_rollback.rollback_record_key(domain, controller), record, principal=entry.principal)
+    proposal.write(*rollback_record_key(domain, controller), record, principal=entry.principal)
     write_audit(proposal, entry, domain=domain)
 
 
@@ -334,7 +282,7 @@ def _children_awaiting_target(
 
     To avoid starvation, the child whose domain was written to least recently comes first.
     """
-    if is_recovering(state, identity):
+    if RecoveryStatus(state, identity).forbids(Action.SET_CHILD_TARGET):
         return
     tree, origin = state.authority, Origin(identity.controller, identity.incarnation)
 

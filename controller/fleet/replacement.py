@@ -5,7 +5,6 @@ from copy import deepcopy
 
 from cryptography import x509
 
-from controller.fleet.recovery import is_recovering
 from controller.fleet.trust import MAX_WITHDRAWN, DomainTrust, read_domain_trust, trust_key
 from federation.events.aspects import KEY_GRANT, STREAM_REVOKED
 from federation.events.chain import compute_key_id
@@ -42,7 +41,7 @@ def write_replacement(
     state = proposal.state
     controller = state.authority.records[domain].controller
     revocation = decide_revocation(
-        state, controller, domain, reason, is_recovering=is_recovering(state, proposal.identity)
+        state, controller, domain, reason, is_deferred=proposal.recovery.forbids_ending_streams(controller)
     )
     grant = build_key_grant(state, controller, domain, signing_key, proposal.wall_ms, is_replacement=True)
     grant.endorsement.CopyFrom(proposal.endorse(controller, domain, signing_key))

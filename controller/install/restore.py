@@ -28,7 +28,6 @@ from controller.features.backup.restoring import (
     restore_moves,
     verify_backup,
 )
-from controller.fleet.recovery import PREVIEW_COMMAND
 from controller.install.host import (
     DATA_ROOT,
     grant_service_read_access,
@@ -41,6 +40,7 @@ from controller.pki.credentials import load_signer
 from controller.pki.restore_proof import compute_restore_proof
 from controller.replica.continuity import IncarnationFile
 from controller.replica.data_format import check_data_format
+from federation.state.recovery import PREVIEW_COMMAND
 from souverix.diagnosis.service import Service, explain_unwritable
 from souverix.files import write_durably
 from souverix.formats.backup.layout import FILES

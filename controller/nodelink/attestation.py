@@ -47,6 +47,7 @@ from federation.events.aspects import (
 )
 from federation.events.chain import Verifier
 from federation.state.applied import AppliedCommit, Topic, listens_to
+from federation.state.recovery import Action
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import DIGEST_BYTES, Attester
@@ -267,7 +268,7 @@ class AttestationScheduler:
 
     def _collect_expired(self) -> list[Submission]:
         """Returns a batch of AGED submissions for nodes whose attestation has expired, according to the read model."""
-        if not self._replica.steady_clock.has_recovered():
+        if self._replica.recovery.forbids(Action.RECONCILE):
             return []
         columns, state = self._replica.nodes.columns, self._replica.state
         is_expired = (columns.column("integrity") == Integrity.VERIFIED) & (

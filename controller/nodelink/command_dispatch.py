@@ -82,8 +82,8 @@ from federation.events.aspects import AUDIT, BACKLOG_LIFT, COMMAND, COMMAND_CANC
 from federation.events.clock import MAX_AHEAD_MS
 from federation.events.codec import Write
 from federation.events.identifiers import Key
-from federation.events.incarnations import FIRST_INCARNATION
 from federation.state.applied import AppliedCommit, Topic, listens_to
+from federation.state.recovery import Action, RecoveryStatus
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
@@ -203,7 +203,7 @@ class Dispatcher:
                 listeners.enter_context(self._replica.changes.listen(self._traces.on_commit))
             deliverer = await self._new_deliverer(journal, {})
             while True:
-                if self._needs_rebuild or self._has_recovered != self._clock.has_recovered():
+                if self._needs_rebuild or self._has_recovered != self._may_reconcile():
                     link_ids = {} if self._has_dropped_inputs else deliverer.link_ids()
                     deliverer = await self._new_deliverer(journal, link_ids)
                 self._start_round(deliverer, self._next_inputs(journal, deliverer))
@@ -259,7 +259,7 @@ class Dispatcher:
         restored log may still recover lost events.
         """
         hlcs = _find_lone_commands(proposal, self._domains)
-        if not hlcs or self._wake_event.is_set() or not (self._has_recovered and self._clock.has_recovered()):
+        if not hlcs or self._wake_event.is_set() or not (self._has_recovered and self._may_reconcile()):
             return False
         commands = (self._load_command(proposal, *_get_command_key(key), journal, {}) for key in hlcs)
         self._start_round(deliverer, filter(None, commands))
@@ -269,16 +269,19 @@ class Dispatcher:
         self._wake_event.set()
         return True
 
+    def _may_reconcile(self) -> bool:
+        return not self._replica.recovery.forbids(Action.RECONCILE)
+
     async def _new_deliverer(self, journal: Journal, link_ids: Mapping[DeliveryTarget, bytes | None]) -> Deliverer:
         """Builds a deliverer from the replicated state and open links. `link_ids` comes from the previous deliverer."""
         state = self._replica.state
         self._needs_rebuild, self._deliverer = False, None
-        self._has_recovered = self._clock.has_recovered()
+        self._has_recovered = self._may_reconcile()
         messages = [item for item in self._inbox if isinstance(item, NodeMessage)]
         if len(messages) >= MAX_INBOX // 2:
             messages, link_ids = [], {}
         self._inbox, self._has_dropped_inputs = deque(messages), False
-        self._is_restored = journal.identity.incarnation != FIRST_INCARNATION
+        self._is_restored = self._replica.recovery.forbids(Action.ASSUME_COMPLETE_LOG)
         self._changed_commands.clear()
         self._domains = delivered_domains(state.authority, journal.identity.controller)
         deliverer = Deliverer(
@@ -606,7 +609,7 @@ def _rollback_cutoff_ms(journal: Journal, state: FederationState) -> int | None:
     An event log that was restored from a backup continues under a new incarnation. Any command issued before that
     incarnation's first commit, plus the tolerated clock skew, may already have been sent.
     """
-    if journal.identity.incarnation == FIRST_INCARNATION:
+    if not RecoveryStatus(state, journal.identity).forbids(Action.ASSUME_COMPLETE_LOG):
         return None
     start_times_ms = [
         start_ms

@@ -38,6 +38,7 @@ from federation.events.aspects import (
 )
 from federation.events.identifiers import Aspect
 from federation.state.applied import AppliedCommit
+from federation.state.recovery import Action
 from souverix.agent.v1 import action_pb2, nodelink_pb2
 from souverix.trust.secret_messages import desired_state_digest
 from souverix.v1 import drift_pb2
@@ -92,7 +93,7 @@ class DesiredStateSender:
         self._permits = PermitKeeper(self._replica, self._links)
         # After an event log rollback, the desired state is stale until recovery completes. No event signals that, so
         # poll.
-        while not self._replica.steady_clock.has_recovered():  # noqa: ASYNC110
+        while self._replica.recovery.forbids(Action.RECONCILE):  # noqa: ASYNC110
             await asyncio.sleep(POLL_INTERVAL_S)
         with self._replica.changes.listen(self._on_commit):
             self._desired_states = DesiredStates(self._replica.state)

@@ -14,6 +14,7 @@ from controller.scheduling.sliced_scan import iter_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import LIMIT_ACK
 from federation.state.applied import AppliedCommit
+from federation.state.recovery import Action
 
 #: The key for all reports, which is not a valid domain ID. With one key per node, a batch would need several commits.
 _BATCH: Final = "/batch"
@@ -64,7 +65,7 @@ class GaugePublisher(Reconciler[str]):
     def _reconcile_ack(self, domain: str) -> ReconcileResult:
         if not (self._has_scanned and self.outbox.needs_ack(domain)):
             return None
-        if self.outbox.is_flushing or not self.replica.steady_clock.has_recovered():
+        if self.outbox.is_flushing or self.replica.recovery.forbids(Action.RECONCILE):
             return POLL_INTERVAL_S
         return partial(self.outbox.draft_ack, domain)
 
@@ -74,7 +75,7 @@ class GaugePublisher(Reconciler[str]):
             return delay_s
         # After a restore, the parent may be about to return newer reports. `needs_recovery` would also suspend
         # `on_commit`, without which new reports would be compared with outdated limits.
-        return self.outbox.draft_due if self.replica.steady_clock.has_recovered() else POLL_INTERVAL_S
+        return POLL_INTERVAL_S if self.replica.recovery.forbids(Action.RECONCILE) else self.outbox.draft_due
 
     async def flush(self, journal: Journal) -> None:
         """Publishes every held report, and waits for the commits. Raises the errors of `Journal.submit`."""

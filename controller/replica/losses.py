@@ -17,6 +17,7 @@ from controller.scheduling.sliced_scan import iter_in_slices
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Origin, StreamId
 from federation.state.audit_gaps import AuditGapFinder
+from federation.state.recovery import rollback_record_key
 from federation.state.state import FederationState
 from souverix.formatting import format_count
 from souverix.v1 import backup_pb2
@@ -110,7 +111,7 @@ async def _find_audit_gaps(replica: Replica) -> list[Loss]:
 def _recovered_offsets(state: FederationState, domain: str, current_origin: Origin) -> range:
     """Returns the log offsets of the events that were recovered or re-appended after the last restore."""
     since_ms, offsets = 0, []
-    if (write := state.winner(log_rollback.rollback_record_key(domain, current_origin.controller))) is not None:
+    if (write := state.winner(rollback_record_key(domain, current_origin.controller))) is not None:
         record = write.body()
         since_ms = record.time.ToMilliseconds() - (record.repeats + 1) * log_rollback.REPEAT_WINDOW_MS
         index = state.streams[StreamId(domain, write.origin, write.aspect.lane)].index

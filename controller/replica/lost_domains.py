@@ -3,14 +3,14 @@
 Retirements and revocations refer to a domain by its ID. If a peer returned one, it would apply to the new domain.
 """
 
-from controller.fleet.recovery import PREVIEW_COMMAND, may_lack_own_events
 from controller.replica.replica import Replica
 from federation.errors import InRecoveryMode
+from federation.state.recovery import PREVIEW_COMMAND, Action
 
 
 def require_known_domain_ids(replica: Replica) -> None:
     """Raises `InRecoveryMode` if peers may still return domains that this controller lost in a restore."""
-    if may_lack_own_events(replica.state, replica.identity):
+    if replica.recovery.forbids(Action.CREATE_DOMAIN):
         controller = replica.identity.controller
         has_parent = len(replica.state.authority.get_path(replica.identity.domain) or ()) > 1
         catch_up = f"let {controller} catch up with its parent, or " if has_parent else ""

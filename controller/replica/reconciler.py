@@ -22,6 +22,7 @@ from controller.replica.retrying_commits import commit
 from controller.scheduling.work_queue import WorkQueue
 from controller.telemetry import catalogue
 from federation.state.applied import AppliedCommit, listens_to
+from federation.state.recovery import Action
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2
 
@@ -87,7 +88,7 @@ class Reconciler[K](ABC):
     async def run(self, journal: Journal) -> None:
         """Runs the control loop until it is cancelled at the end of the leadership term."""
         # Poll, because the sync links do not signal when recovery is complete.
-        while self.needs_recovery and not self.replica.steady_clock.has_recovered():  # noqa: ASYNC110
+        while self.needs_recovery and self.replica.recovery.forbids(Action.RECONCILE):  # noqa: ASYNC110
             await asyncio.sleep(POLL_INTERVAL_S)
         pending: dict[K, PendingWrite] = {}
         next_commit_s, keys_while_pending = 0.0, 0

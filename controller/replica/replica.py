@@ -22,10 +22,9 @@ from controller.eventlog.archive.archived_log import ArchivedLog, LogStorage
 from controller.eventlog.errors import HashUnknown, LogCorrupt, LogError, LogReplaced, LogUnavailable
 from controller.eventlog.port import CommitAt, Head, LeadershipLease, Log, hash_after
 from controller.eventlog.recent_commits import RecentCommits
-from controller.fleet import recovery
 from controller.fleet.connectivity.table import ConnectivityTable
 from controller.fleet.desired.release_review import ReleaseReview
-from controller.fleet.log_rollback import pause_s, rollback_record_key
+from controller.fleet.log_rollback import pause_s
 from controller.fleet.revocation.entries import Revocations
 from controller.fleet.twin.freshness import LiveView
 from controller.fleet.twin.history import Histories
@@ -68,6 +67,7 @@ from federation.rules.keys import KEY_SUPERSEDED
 from federation.rules.restrictions import KnownInvalidations
 from federation.state.applied import AppliedCommit
 from federation.state.moves import PAUSE_REASONS
+from federation.state.recovery import RecoveryStatus, rollback_record_key
 from federation.state.state import FederationState
 from federation.writes.membership_copies import MembershipCopies
 from souverix.internal.v1 import bundle_pb2, event_pb2
@@ -200,6 +200,8 @@ class Replica:
         self.applied_bytes = 0
         #: The incarnation of this controller's own streams.
         self.incarnation = FIRST_INCARNATION
+        #: Returns whether the wait for the parent after a start is over (see `controller.replica.recovery`).
+        self.has_waited_for_parent: Callable[[], bool] = lambda: True
         self._journal: Journal | None = None
         self._lease: LeadershipLease | None = None
         #: The tasks that run on the leader, mapped to whether they need the signing key.
@@ -239,14 +241,9 @@ class Replica:
         return Identity(self.config.controller.id, self.config.controller.domain, self.incarnation)
 
     @property
-    def is_recovering(self) -> bool:
-        """Whether the controller is in recovery mode after a restore (see `controller.fleet.recovery`)."""
-        return recovery.is_recovering(self.state, self.identity)
-
-    @property
-    def needs_restore_proof(self) -> bool:
-        """Whether granting access currently requires the restore proof (see `controller.pki.restore_proof`)."""
-        return recovery.has_unfinished_recovery(self.state, self.identity)
+    def recovery(self) -> RecoveryStatus:
+        """What this controller must not do because it may be missing its own writes."""
+        return RecoveryStatus(self.state, self.identity, self.has_waited_for_parent)
 
     @property
     def log_storage(self) -> LogStorage | None:

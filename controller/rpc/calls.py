@@ -38,6 +38,7 @@ from controller.scheduling.time_slices import RPC_COUNTER
 from controller.scheduling.token_bucket import TokenBucket
 from controller.telemetry.calls import CallTelemetry
 from federation.errors import FederationError
+from federation.state.recovery import Action
 from souverix.formats.bundle.errors import InvalidBundle
 from souverix.id_fields import names_to_ids
 from souverix.telemetry.context import current, extract_trace_context
@@ -120,7 +121,7 @@ def get_checked_caller(replica: Replica, context: grpc.aio.ServicerContext[Any, 
     returned and ended the recovery.
     """
     caller = get_caller(context)
-    if not replica.needs_restore_proof:
+    if not replica.recovery.forbids(Action.GRANT_WITHOUT_PROOF):
         return caller
     proof = str(dict(context.invocation_metadata() or ()).get(RESTORE_PROOF_METADATA, ""))
     if is_restore_proof(proof, replica.signer.storage_key, replica.incarnation):

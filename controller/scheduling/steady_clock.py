@@ -43,16 +43,10 @@ class SteadyClock:
     ) -> None:
         #: Returns the parent's time in milliseconds since the epoch, or None while disconnected.
         self.parent_ms: Callable[[], int | None] = lambda: None
-        #: Returns whether recovery has progressed enough to allow expiry (see `controller.replica.recovery`).
-        self.has_recovered: Callable[[], bool] = lambda: True
         self._wall_ms = wall_ms
         self._steady_ms = steady_ms
         self._epoch_ms = self.raw_ms() - steady_ms()
         self._jumped_at_ms: int | None = None
-
-    def follow_parent(self, parent_ms: Callable[[], int | None], has_recovered: Callable[[], bool]) -> None:
-        """Sets the callbacks that provide the parent's time and the recovery status."""
-        self.parent_ms, self.has_recovered = parent_ms, has_recovered
 
     def now_ms(self) -> int:
         """Returns the time, in milliseconds since the epoch."""

@@ -16,6 +16,7 @@ from controller.errors.status import error_to_status
 from controller.replica.replica import Replica
 from controller.sync.driver import SessionDriver
 from federation.state.lockout import lockout_message
+from federation.state.recovery import Action
 from souverix.internal.v1 import sync_pb2
 from souverix.telemetry.context import current, parse
 from souverix.trust.principals import is_member, is_principal
@@ -172,7 +173,7 @@ class WriteForwarder:
             allows_version_skew=forward.allows_version_skew,
             certificate=forward.certificate if forward.HasField("certificate") else None,
         )
-        if self._replica.needs_restore_proof:
+        if self._replica.recovery.forbids(Action.GRANT_WITHOUT_PROOF):
             caller = caller._replace(unproven_at=self._replica.config.controller.id)
         parent = parse(forward.traceparent)
         with self._replica.telemetry.span("sync.forward", kind="SERVER", parent=parent):

@@ -14,7 +14,7 @@ from federation.events.identifiers import Key, Lane, StreamId
 from federation.events.incarnations import FIRST_INCARNATION, get_generation
 from federation.events.merge import pick_winner
 from federation.state.name_collisions import COLLECTION, collision_key, is_declined, list_unexpired
-from federation.state.restores import is_catching_up_with_parent
+from federation.state.recovery import Action
 from federation.state.state import FederationState
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
@@ -100,7 +100,7 @@ def _must_await_recovery(proposal: Proposal, scope: LinkScope, stream: StreamId,
         and batch.events[-1:] == [PRUNED_EVENT]
         and batch.signature.sequence > proposal.stream_head(stream).received
         and scope.is_from_downstream(stream)
-        and is_catching_up_with_parent(proposal.state, proposal.identity)
+        and proposal.recovery.forbids(Action.ACCEPT_PRUNED_HISTORY)
     )
 
 

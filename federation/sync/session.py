@@ -16,7 +16,7 @@ from federation.events.clock import hlc_to_ms
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Identity, Lane, StreamId
 from federation.state.backlog_holds import BacklogHolds, holds_from_message
-from federation.state.restores import is_catching_up_with_parent
+from federation.state.recovery import Action, RecoveryStatus
 from federation.state.state import FederationState
 from federation.sync.acknowledgement import Acknowledgements
 from federation.sync.backlog_holds import HoldAnnouncer
@@ -201,9 +201,9 @@ class SyncSession:
         ):
             message = "received new keys, domains or revocations; reconnecting to compare positions again"
             return self.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, message)
-        if self.scope.postponed_streams and not is_catching_up_with_parent(
+        if self.scope.postponed_streams and not RecoveryStatus(
             self._state, Identity(self._settings.controller, self._settings.domain, self._settings.incarnation)
-        ):
+        ).forbids(Action.ACCEPT_PRUNED_HISTORY):
             message = "the recovery has ended; reconnecting to receive pruned history"
             return self.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, message)
         if tree_changed:

@@ -11,6 +11,7 @@ from federation.events.identifiers import Lane, StreamId
 from federation.events.incarnations import FIRST_INCARNATION, get_generation
 from federation.rules.acceptance import read_valid_genesis
 from federation.rules.streams import ReceivedBatch
+from federation.state.recovery import Action, RecoveryStatus
 from federation.state.state import FederationState
 from federation.writes.receive import StreamHead, is_decided_range
 
@@ -18,9 +19,9 @@ from federation.writes.receive import StreamHead, is_decided_range
 class AncestorKeys:
     """Checks the keys of the batches in one commit, which can contain both a genesis and the batches that need it."""
 
-    def __init__(self, state: FederationState, *, was_restored: bool) -> None:
+    def __init__(self, state: FederationState, recovery: RecoveryStatus) -> None:
         self._state = state
-        self._was_restored = was_restored
+        self._recovery = recovery
         #: The public keys that this commit's genesis records grant, by key generation and key ID.
         self._granted: dict[tuple[str, str], bytes] = {}
 
@@ -47,7 +48,7 @@ class AncestorKeys:
         if writer == peer and state.validity.restrictions.revoked_incarnation(writer):
             # A revoked child must not escape its revocation with an invented key and a later generation. After
             # a restore, such a batch is kept unapplied, because it can be the only trace of a forgotten replacement.
-            return self._was_restored or self._is_generation_known(stream)
+            return self._recovery.forbids(Action.ASSUME_COMPLETE_LOG) or self._is_generation_known(stream)
         return not is_ancestor
 
     def _is_generation_known(self, stream: StreamId) -> bool:

@@ -21,6 +21,7 @@ from federation.events.identifiers import Identity, Key
 from federation.events.incarnations import choose_generation, get_generation, get_generation_end
 from federation.events.merge import context_after
 from federation.rules.keys import index_stream_ends
+from federation.state.recovery import Action, RecoveryStatus
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import build_cut, last_incarnation
@@ -33,14 +34,17 @@ def list_own_deferred(state: FederationState) -> list[StreamRevocation]:
     return [revocation for revocation in revocations if revocation.deferred_by == state.controller]
 
 
-def iter_due_cuts(state: FederationState, *, is_recovering: bool) -> Iterator[StreamRevocation]:
+def iter_due_cuts(state: FederationState, identity: Identity) -> Iterator[StreamRevocation]:
     """Yields this controller's deferred revocations for which it has caught up with its parent.
 
     The root has no parent, so its revocations are due whenever it is not in recovery mode.
     """
     for revocation in list_own_deferred(state):
-        upstream = _list_upstream(state, revocation)
-        if _has_reached_target(state, revocation) if upstream else not is_recovering:
+        if _list_upstream(state, revocation):
+            is_due = _has_reached_target(state, revocation)
+        else:
+            is_due = not RecoveryStatus(state, identity).forbids(Action.END_REVOKED_STREAMS)
+        if is_due:
             yield revocation
 
 

@@ -19,17 +19,17 @@ from federation.events.incarnations import FIRST_INCARNATION, get_generation
 from federation.rules.keys import compute_stream_digest
 from federation.rules.root_key_rotation import genesis_hash
 from federation.rules.streams import get_own_stream
+from federation.state.recovery import Action, RecoveryStatus
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.root_replacement import get_genesis_key
 from souverix.internal.v1.records_pb2 import Genesis, KeyRetirement
 
 
-def find_key_to_retire(state: FederationState, identity: Identity, key_id: str, *, may_lack_events: bool) -> str:
+def find_key_to_retire(state: FederationState, identity: Identity, key_id: str) -> str:
     """Returns the ID of a key that the active key `key_id` must retire now, or an empty string.
 
-    With `may_lack_events`, a key's first retirement waits, because it would void the events that peers have yet to
-    return after a restore.
+    After a restore, a key's first retirement waits, because it would void the events that peers have yet to return.
     """
     keys, controller, domain = state.keys, identity.controller, identity.domain
     replaced = keys.find_replaced_keys(controller, domain, key_id)
@@ -37,7 +37,7 @@ def find_key_to_retire(state: FederationState, identity: Identity, key_id: str, 
         return ""
     for old_key_id in sorted(replaced):
         incarnations = keys.list_retiring_incarnations(controller, domain, old_key_id)
-        if not incarnations and not may_lack_events:
+        if not incarnations and not RecoveryStatus(state, identity).forbids(Action.RETIRE_OWN_KEY):
             return old_key_id
         if incarnations and old_key_id in _find_blocking_keys(state, identity, incarnations[-1]):
             return old_key_id

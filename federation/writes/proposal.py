@@ -29,7 +29,6 @@ from federation.events.codec import (
     with_context,
 )
 from federation.events.identifiers import Aspect, Dot, Identity, Key, Lane, StreamId, as_key
-from federation.events.incarnations import FIRST_INCARNATION
 from federation.events.merge import Siblings, context_after, merge
 from federation.fields.documents import STAMPED_ASPECTS, Path
 from federation.fields.restamp import stamp_write
@@ -38,6 +37,7 @@ from federation.rules.key_proofs import sign_endorsement
 from federation.rules.streams import ReceivedBatch, get_own_stream
 from federation.state.backlog_holds import BacklogHolds, holds_to_message
 from federation.state.deletions import deletion_context
+from federation.state.recovery import RecoveryStatus
 from federation.state.state import FederationState
 from federation.state.timestamp_caps import build_cap, can_cap_stream, cap_key
 from federation.writes.ancestor_keys import AncestorKeys
@@ -150,7 +150,9 @@ class Proposal:
         self._rejected_batches: list[event_pb2.QuarantinedBatch] = []
         self._prepared_batches: dict[tuple[StreamId, int], ReceivedBatch] = {}
         self._heads: dict[StreamId, StreamHead] = {}
-        self._ancestor_keys = AncestorKeys(state, was_restored=identity.incarnation != FIRST_INCARNATION)
+        #: What this controller must not do because of a restore, according to the committed state.
+        self.recovery = RecoveryStatus(state, identity)
+        self._ancestor_keys = AncestorKeys(state, self.recovery)
         self._requests: dict[tuple[str, str], bytes] = {}
         self._closed = False
         #: The savepoint at the start of the current request, if the driver has set it.

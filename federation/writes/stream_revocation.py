@@ -117,25 +117,14 @@ def get_valid_positions(state: FederationState, controller: str, domain: str) ->
     return positions
 
 
-def may_lack_events(state: FederationState, controller: str, *, is_recovering: bool) -> bool:
-    """Returns whether this controller may still have to recover events of `controller` from upstream.
-
-    Recovery mode can end before the streams of a controller that was revoked during it are complete.
-    """
-    return is_recovering or any(
-        (revocation.deferred_by, revocation.controller) == (state.controller, controller)
-        for revocation in state.validity.restrictions.list_deferred()
-    )
-
-
 def decide_revocation(
-    state: FederationState, controller: str, domain: str, reason: str, *, is_recovering: bool
+    state: FederationState, controller: str, domain: str, reason: str, *, is_deferred: bool
 ) -> records_pb2.StreamRevocation:
     """Builds a revocation that keeps the controller's existing events. Raises `InvalidWrite` if `reason` is empty.
 
-    If this controller may lack some of them, the revocation is deferred (see `federation.writes.deferred_revocations`).
+    A deferred revocation does not end the streams yet. `RecoveryStatus.forbids_ending_streams` says when to defer.
     """
-    if may_lack_events(state, controller, is_recovering=is_recovering):
+    if is_deferred:
         revocation = build_revocation(state, controller, domain, {}, reason)
         revocation.deferred_by = state.controller
         return revocation

@@ -297,7 +297,7 @@ def test_a_key_change_ends_a_voided_revocation_at_an_air_gapped_site(fleet: Flee
     backup, site_admin = root.back_up(), theft.copy_admin(fleet, root)
 
     def revoke(proposal: Proposal) -> None:
-        record = decide_revocation(proposal.state, region.id, "region", "by the thief", is_recovering=False)
+        record = decide_revocation(proposal.state, region.id, "region", "by the thief", is_deferred=False)
         proposal.write("region", f"controllers/{region.id}", STREAM_REVOKED, record, principal="")
 
     # The thief keeps the region connected, so that it forwards its own revocation.

@@ -22,6 +22,7 @@ from controller.fleet.attention.signals import FormerDomain, RejectedGrant, Reti
 from controller.sync.pending_grants import check_grant_received, describe_missing_grant, describe_rejected_grant
 from federation.events.aspects import BATCH_DECISION, KEY_GRANT, STREAM_REVOKED
 from federation.events.codec import stream_from_message
+from federation.state.recovery import PREVIEW_COMMAND
 from federation.sync.grants import GrantRejected, find_grant_blocker, read_grant, verify_grant
 from federation.writes.domains import retire_domain
 from federation.writes.moves import MoveTrigger, advance, close_writers, coordinated_moves
@@ -72,7 +73,7 @@ def _iter_actions(fleet: Fleet) -> Iterator[Action]:
     command: Decide
     # Any other controller in recovery mode leaves it by catching up with its parent, as its attention item says.
     if any(
-        recovery.PREVIEW_COMMAND in _list_next_steps(check, fleet.root, fleet.root.domain)
+        PREVIEW_COMMAND in _list_next_steps(check, fleet.root, fleet.root.domain)
         for check in (check_recovery_mode, check_log_rollback)
     ):
         yield "confirms the membership", fleet.root, confirm_membership
@@ -140,7 +141,7 @@ def _iter_actions(fleet: Fleet) -> Iterator[Action]:
             controller.is_dismissed
             and controller.leader is not None
             and not controller.leader.proposal().signing_blocked
-            and recovery.PREVIEW_COMMAND in _list_next_steps(check_recovery_mode, controller, controller.domain)
+            and PREVIEW_COMMAND in _list_next_steps(check_recovery_mode, controller, controller.domain)
         ):
             yield "confirms the membership", controller, confirm_membership
 
@@ -239,7 +240,13 @@ def _stop(proposal: Proposal, controller: Controller) -> None:
 
 def rebuild(proposal: Proposal, child: Controller) -> None:
     """Replaces a controller with one that has a new key and an empty log, as `join` with a replacement token does."""
-    revocation = decide_revocation(proposal.state, child.name, child.domain, REPAIR, is_recovering=False)
+    revocation = decide_revocation(
+        proposal.state,
+        child.name,
+        child.domain,
+        REPAIR,
+        is_deferred=proposal.recovery.forbids_ending_streams(child.name),
+    )
     proposal.write(child.domain, f"controllers/{child.name}", STREAM_REVOKED, revocation, principal=PRINCIPAL)
     grant = grant_key(proposal, child, is_replacement=True)
     empty = Backup(

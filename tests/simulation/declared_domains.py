@@ -13,13 +13,13 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 
-from controller.fleet.recovery import may_lack_own_events, require_not_recovering
 from controller.fleet.skew.builds import record_joined_build
 from controller.replica.children import build_awaiting_declaration, build_child_declaration
 from controller.replica.declared_children import choose_level, is_declared_child, write_attachment
 from federation.errors import AlreadyExists
 from federation.events import aspects
 from federation.events.identifiers import Key
+from federation.state.recovery import Action
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.proposal import Proposal
 from federation.writes.transfers import authority_key, plan_transfer
@@ -123,7 +123,7 @@ class DeclaredDomains:
 
         def write(proposal: Proposal) -> None:
             state, tree = proposal.state, proposal.state.authority
-            if tree.get_record(child.domain) is not None or may_lack_own_events(state, proposal.identity):
+            if tree.get_record(child.domain) is not None or proposal.recovery.forbids(Action.CREATE_DOMAIN):
                 return
             spec = domain_pb2.DomainSpec(parent=child.parent_domain, conflict_strategy=child.first_strategy)
             settings = authority_pb2.ControllerSettings(autonomy=child.autonomy)
@@ -161,7 +161,7 @@ class DeclaredDomains:
                 put(node, aspects.EXISTENCE, records_pb2.Existence(exists=True), principal=PRINCIPAL)
                 put(node, aspects.PLACEMENT, records_pb2.Placement(domain=domain, epoch=1), principal=PRINCIPAL)
                 put(node, aspects.NODE_SPEC, node_pb2.NodeSpec(display_name=version), principal=PRINCIPAL)
-            elif tree.get_record(domain) is None and not may_lack_own_events(state, proposal.identity):
+            elif tree.get_record(domain) is None and not proposal.recovery.forbids(Action.CREATE_DOMAIN):
                 spec, level = domain_pb2.DomainSpec(parent=child.domain), authority_pb2.AUTHORITY_LEVEL_LOCAL
                 _declare(proposal, DomainDeclaration(domain, spec, state.controller, level))
                 self._world.trace(f"{state.controller} declares {domain}")
@@ -187,7 +187,7 @@ class DeclaredDomains:
         state, domain, parent = proposal.state, child.domain, child.parent_domain
         if not (is_declared_child(state, domain, parent) and state.authority.has_controller(parent)):
             return
-        require_not_recovering(state, proposal.identity, "admit controllers")
+        proposal.recovery.require(Action.ADMIT_CONTROLLER)
         level = choose_level(state, domain, authority_pb2.AUTHORITY_LEVEL_UNSPECIFIED)
         key = child.signers[0].public_key
         declaration = build_child_declaration(domain, state.authority.records[parent], key, level, "joined")

@@ -8,7 +8,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from controller.fleet.assignment.membership import repeat_lost_arrival
-from controller.fleet.recovery import may_lack_own_events
 from controller.fleet.skew.builds import is_unpublished, publish_build, record_joined_build
 from federation.events.aspects import CONFLICT
 from federation.events.identifiers import Aspect
@@ -107,7 +106,7 @@ def _find_key_to_retire(replica: Replica) -> str:
     key_id = replica.controller.signer_for(state).key_id
     if blocked_reason(state, identity.origin, identity.domain, key_id):
         return ""
-    return find_key_to_retire(state, identity, key_id, may_lack_events=may_lack_own_events(state, identity))
+    return find_key_to_retire(state, identity, key_id)
 
 
 def _retire_key(replica: Replica) -> None:

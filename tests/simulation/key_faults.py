@@ -1,10 +1,10 @@
 """Key changes, revoked controllers and forged batches."""
 
-from controller.fleet.recovery import is_recovering, require_not_recovering
 from federation.events.aspects import KEY_GRANT, STREAM_REVOKED
 from federation.events.chain import extend_chain, sign_chain
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, Origin, StreamId
+from federation.state.recovery import Action
 from federation.state.state import FederationState
 from federation.sync.arrivals import find_positions_before
 from federation.writes.proposal import Proposal
@@ -56,7 +56,7 @@ class KeyFaults:
                 revocation.voids_writes = True
             else:
                 revocation = decide_revocation(
-                    state, name, domain, "stolen", is_recovering=is_recovering(state, proposal.identity)
+                    state, name, domain, "stolen", is_deferred=proposal.recovery.forbids_ending_streams(name)
                 )
             proposal.write(domain, f"controllers/{name}", STREAM_REVOKED, revocation, principal=PRINCIPAL)
             if world.happens(REPLACED):
@@ -83,7 +83,7 @@ class KeyFaults:
 
         def grant(proposal: Proposal) -> None:
             state, name = proposal.state, child.name
-            require_not_recovering(state, proposal.identity, "grant a signing key")
+            proposal.recovery.require(Action.GRANT_SIGNING_KEY)
             domain = require_downstream_domain(state, proposal.identity.domain, name)
             record = build_planned_grant(proposal, name, domain, child.next_signer().public_key)
             proposal.write(domain, f"controllers/{name}", KEY_GRANT, record, principal=PRINCIPAL)

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 
 from controller.features.moves.blockers import find_move_blockers
 from controller.fleet.assignment.membership import get_assignment_after_reparenting
-from controller.fleet.recovery import is_recovering, require_not_recovering
 from controller.fleet.state_view import find_node_placement
 from federation.errors import WrongState
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, EXISTENCE, PLACEMENT, POLICY
@@ -22,6 +21,7 @@ from federation.events.causality import covers
 from federation.events.codec import Write
 from federation.events.identifiers import Key, Lane, StreamId, get_controller_id_for_domain
 from federation.state.moves import find_due_switch, get_known_moves, is_before_cutoff, pause_reason, read_reply
+from federation.state.recovery import Action, RecoveryStatus
 from federation.state.state import FederationState
 from federation.writes import moves
 from federation.writes.move_copies import find_incomplete_nodes, find_nodes_to_move, move_nodes
@@ -191,7 +191,7 @@ class SiteMove:
         """Runs the move's pending steps after a commit or an election."""
         state, me = replica.state, replica.controller
         for move in get_known_moves(state):
-            if me is self._coordinator and not is_recovering(state, replica.identity):
+            if me is self._coordinator and not RecoveryStatus(state, replica.identity).is_recovery_mode:
                 self._lead(replica, move)
             if moves.must_report_cutoff(state, move, me.domain):
                 replica.submit(partial(moves.report_cutoff, move=move), _ignore)
@@ -233,7 +233,7 @@ class SiteMove:
         if read_reply(state, move, me.domain).order_id or moves.reload_move(state, move) != move:
             return
         if MovePhase(move.phase) == MovePhase.ORDERED:
-            require_not_recovering(state, proposal.identity, "admit controllers")
+            proposal.recovery.require(Action.ADMIT_CONTROLLER)
             moves.write_reply(proposal, move, MoveReply(offer=ParentOffer(controller=me.name)))
         elif MovePhase(move.phase) == MovePhase.OFFERED:
             if self._is_blocked(proposal):

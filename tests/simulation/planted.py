@@ -52,6 +52,7 @@ from federation.rules.restrictions import StreamRestrictions
 from federation.rules.validity import ValidityChecker
 from federation.state.batch_applier import BatchApplier
 from federation.state.conflicts import ConflictLedger
+from federation.state.recovery import RecoveryStatus
 from federation.state.state import FederationState
 from federation.state.timestamp_caps import TimestampCaps
 from federation.state.voided_events import VoidedEvents
@@ -395,7 +396,7 @@ PLANTED: dict[str, PlantedBug] = {
     "former-parent-writes-on": PlantedBug("I23", move_records_module, "is_after_cutoff", _always(False)),
     "end-not-awaited": PlantedBug("I23", moves_module, "_is_writer_finished", _always(True)),
     "source-writes-on": PlantedBug("I23", signing_blocked_module, "pause_reason", _always("")),
-    "recovery-mode-skipped": PlantedBug("I30", recovery_module, "is_recovering", _always(False)),
+    "recovery-mode-skipped": PlantedBug("I30", RecoveryStatus, "_is_unfinished", _always(False)),
     "recovery-ends-alone": PlantedBug("I30", recovery_module, "_has_caught_up", _catch_up_at_once),
     "decisions-not-copied": PlantedBug("I31", copies_module, "_needs_backup_copy", _always(False)),
     "late-zones-not-retired": PlantedBug("I31", MembershipCopies, "_lost_join", _always(None)),

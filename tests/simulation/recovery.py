@@ -4,6 +4,7 @@ from typing import Any
 
 from controller.fleet import recovery
 from controller.pki.storage_cipher import StorageCipher
+from federation.state.recovery import RecoveryStatus
 from federation.writes.membership_copies import MembershipCopies
 from federation.writes.proposal import Proposal
 from tests.simulation.replica import Replica
@@ -22,7 +23,7 @@ class Leader:
     @property
     def is_recovering(self) -> bool:
         """Whether the controller is in recovery mode."""
-        return recovery.is_recovering(self._replica.state, self._replica.identity)
+        return RecoveryStatus(self._replica.state, self._replica.identity).is_recovery_mode
 
     @property
     def extends_trust(self) -> bool:

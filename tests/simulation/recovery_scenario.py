@@ -59,7 +59,7 @@ class RecoveryScenario:
     def replace(self, at: Controller, child: Controller, *, voids_all: bool = False) -> None:
         def decide(proposal: Proposal) -> None:
             name, domain = child.name, child.domain
-            record = decide_revocation(proposal.state, name, domain, "stolen", is_recovering=False)
+            record = decide_revocation(proposal.state, name, domain, "stolen", is_deferred=False)
             if voids_all:
                 del record.streams[:]
             proposal.write(domain, f"controllers/{name}", STREAM_REVOKED, record, principal=PRINCIPAL)

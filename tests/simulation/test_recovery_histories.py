@@ -6,12 +6,12 @@ from unittest import mock
 import pytest
 
 from controller.features.attention.probes.grants import probe_signing_key
-from controller.fleet.recovery import is_recovering
 from controller.fleet.state_view import find_node_placement
 from federation.events.aspects import AUTHORITY, EXISTENCE, KEY_GRANT, NODE_SPEC, PLACEMENT, POLICY, STREAM_REVOKED
 from federation.events.identifiers import Key
 from federation.rules.restrictions import StreamLimit
 from federation.state.name_collisions import collision_key, is_declined
+from federation.state.recovery import RecoveryStatus
 from federation.state.retirement import retirement_key
 from federation.writes.placement import move_node
 from federation.writes.proposal import Proposal
@@ -117,7 +117,7 @@ def test_an_unreachable_catch_up_target_is_replaced(cause: str) -> None:
 
     scenario.reconnect(region)
 
-    assert not is_recovering(leader_of(region).state, leader_of(region).identity)
+    assert not RecoveryStatus(leader_of(region).state, leader_of(region).identity).is_recovery_mode
 
 
 def test_an_air_gapped_parent_returns_a_fork_that_its_child_has_since_dropped() -> None:
@@ -501,7 +501,7 @@ def test_a_key_grant_behind_a_lost_transfer_needs_the_transfer_and_no_further_ke
 
     def revoke(proposal: Proposal) -> None:
         name, domain = zone.name, zone.domain
-        record = decide_revocation(proposal.state, name, domain, "stolen", is_recovering=False)
+        record = decide_revocation(proposal.state, name, domain, "stolen", is_deferred=False)
         proposal.write(domain, f"controllers/{name}", STREAM_REVOKED, record, principal=PRINCIPAL)
 
     def grant_in_lost_term(proposal: Proposal) -> None:

@@ -21,7 +21,7 @@ def test_recovery_mode_outlasts_a_second_revocation() -> None:
     quiesce(fleet.world, fleet)
 
     def revoke(proposal: Proposal) -> None:
-        body = decide_revocation(proposal.state, region.name, region.domain, "stolen", is_recovering=False)
+        body = decide_revocation(proposal.state, region.name, region.domain, "stolen", is_deferred=False)
         proposal.write(region.domain, f"controllers/{region.name}", STREAM_REVOKED, body, principal=PRINCIPAL)
 
     def run(command: Decide) -> None:

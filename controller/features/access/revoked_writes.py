@@ -4,12 +4,13 @@ import asyncio
 from collections.abc import Sequence
 
 from controller.fleet.attention.signals import RevokedUserWrites
-from controller.fleet.log_rollback import has_recent_restore, rollback_record_key
+from controller.fleet.log_rollback import has_recent_restore
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.revoked_writes import IN_FLIGHT_MS, list_revoked_writes
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import EXISTENCE, LOG_ROLLED_BACK, REVOCATION, ROLE_BINDING
 from federation.state.applied import AppliedCommit, listens_to
+from federation.state.recovery import rollback_record_key
 
 
 class RevokedWritesMonitor(Reconciler[str]):

@@ -10,7 +10,6 @@ from controller.auth.client_identity import CertificateAuthenticator
 from controller.features.enrollment.child_tokens import decrypt_record, encrypt_record
 from controller.features.enrollment.renewal import parse_csr_key
 from controller.features.enrollment.replacement import build_key_loss_report, write_controller_replacement
-from controller.fleet import recovery
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import CaUnavailable, EnrollmentRejected
@@ -31,6 +30,7 @@ from federation.errors import AlreadyExists, WrongState
 from federation.events.aspects import JOIN_TOKEN, KEY_GRANT
 from federation.events.chain import compute_key_id
 from federation.events.identifiers import get_controller_id_for_domain
+from federation.state.recovery import Action
 from federation.writes.domains import declare_child
 from federation.writes.proposal import Proposal
 from federation.writes.transfers import authority_key
@@ -89,7 +89,7 @@ class ChildJoinHandler:
         def decide(proposal: Proposal) -> join_pb2.JoinControllerResponse:
             # A replacement adds no member, and a token from before the restore is invalid.
             if not spec.replace:
-                recovery.require_not_recovering(proposal.state, proposal.identity, "admit controllers")
+                proposal.recovery.require(Action.ADMIT_CONTROLLER)
             record, is_retry = tokens.redeem(self._read_token(proposal, token), token, key_hash, proposal.wall_ms)
             if is_retry:
                 self._require_active_child(record, request.signing_key)

@@ -6,13 +6,13 @@ from functools import partial
 from controller.features.moves.blockers import MAX_LISTED_IDS
 from controller.features.moves.node_scan import scan_nodes
 from controller.fleet.assignment.membership import get_assignment_after_reparenting
-from controller.fleet.recovery import is_recovering
 from controller.fleet.state_view import summarize_names
 from controller.replica.lost_domains import lost_id_conflict_reason
 from controller.replica.reconciler import PendingWrite, Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY, PLACEMENT, RETIREMENT, STREAM_REVOKED
 from federation.state.applied import AppliedCommit
+from federation.state.recovery import Action
 from federation.writes import moves
 from federation.writes.move_copies import declarations_to_copy, find_incomplete_nodes, find_nodes_to_move, move_nodes
 from federation.writes.placement import is_fully_processed
@@ -62,7 +62,7 @@ class MoveCoordinator(Reconciler[int]):
         move = self._moves.get(key)
         if move is None:
             return None
-        if is_recovering(self.state, self.replica.identity):
+        if self.replica.recovery.forbids(Action.MOVE_DOMAIN):
             return RETRY_S  # Peers may still return later steps, or the successor's retirement.
         is_ordered = moves.MovePhase(move.phase) is moves.MovePhase.ORDERED
         if is_ordered and (reason := lost_id_conflict_reason(self.replica, move.successor)):

@@ -12,7 +12,6 @@ from controller.features.moves.blockers import (
 from controller.features.moves.certificates import certify_successor, issue_controller_chain, open_successor_ca
 from controller.features.moves.node_scan import scan_nodes
 from controller.features.moves.progress import MAX_TEXT_CHARACTERS
-from controller.fleet import recovery
 from controller.fleet.enrollment.errors import CaUnavailable
 from controller.nodelink.gauges import GaugePublisher
 from controller.pki.issuing import Issuer
@@ -27,6 +26,7 @@ from federation.events.aspects import COMMAND, DOMAIN_MOVE, JOB, NODE_ASSIGNMENT
 from federation.events.identifiers import get_controller_id_for_domain
 from federation.state.applied import AppliedCommit, listens_to
 from federation.state.moves import get_known_moves, read_reply
+from federation.state.recovery import Action
 from federation.writes import moves
 from federation.writes.moves import PROPOSAL_START, MovePhase
 from federation.writes.proposal import Proposal
@@ -108,7 +108,7 @@ class MoveResponder(Reconciler[tuple[str, int]]):
 
         Raises `WrongState`, `CaUnavailable` or `TrustError`.
         """
-        recovery.require_not_recovering(self.state, self.replica.identity, "admit controllers")
+        self.replica.recovery.require(Action.ADMIT_CONTROLLER)
         require_known_domain_ids(self.replica)
         reason = successor_id_conflict_reason(self.state, move) or lost_id_conflict_reason(self.replica, move.successor)
         if reason:

@@ -10,12 +10,12 @@ from functools import partial
 
 from controller.fleet.assignment.membership import repeat_lost_arrival
 from controller.fleet.node_flags import HAS_LEFT, list_flagged
-from controller.fleet.recovery import is_recovering
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.events.aspects import PLACEMENT
 from federation.events.clock import hlc_to_ms
 from federation.state.applied import AppliedCommit
 from federation.state.moves import has_reached_cutoff
+from federation.state.recovery import Action
 from federation.writes.moves import COPYING_PHASES, MovePhase, coordinated_moves
 from federation.writes.placement import (
     copy_late_writes,
@@ -88,7 +88,7 @@ class LateWriteReconciler(Reconciler[str]):
         late_writes = find_late_writes(self.state, self.controller_id, key)
         if not late_writes:
             return None
-        if is_recovering(self.state, self.replica.identity) and any(
+        if self.replica.recovery.forbids(Action.MOVE_DOMAIN) and any(
             move.source == late_key.domain and MovePhase(move.phase) in COPYING_PHASES
             for move in coordinated_moves(self.state)
             for late_key, _ in late_writes

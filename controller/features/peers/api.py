@@ -108,7 +108,7 @@ class ControllerService(ServicePart):
             domain=config.controller.domain,
             incarnation=replica.incarnation,
             leader=replica.is_leader,
-            recovery_mode=replica.is_recovering,
+            recovery_mode=replica.recovery.is_recovery_mode,
             next_offset=replica.state.next_offset,
             applied_offset=replica.state.next_offset,
             log_kind=config.log.kind,

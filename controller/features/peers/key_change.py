@@ -3,7 +3,6 @@
 import base64
 
 from controller.fleet.audit.entries import write_audit
-from controller.fleet.recovery import may_lack_own_events
 from controller.pki.key_sharing import POLL_INTERVAL_S
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
@@ -102,9 +101,7 @@ class KeyChangeReconciler(Reconciler[str]):
             write_planned_genesis(proposal, genesis, self.principal)
 
     def _find_key_to_retire(self) -> str:
-        state, identity = self.state, self.replica.identity
-        is_incomplete = may_lack_own_events(state, identity)
-        return find_key_to_retire(state, identity, self.replica.signer.key_id, may_lack_events=is_incomplete)
+        return find_key_to_retire(self.state, self.replica.identity, self.replica.signer.key_id)
 
     def _retire(self, proposal: Proposal) -> None:
         old_key_id, key_id = self._find_key_to_retire(), self.replica.signer.key_id

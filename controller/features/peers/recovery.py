@@ -33,6 +33,7 @@ from federation.events.aspects import (
 from federation.events.identifiers import Lane
 from federation.limits.values import check_id, check_text
 from federation.state.applied import AppliedCommit
+from federation.state.recovery import PREVIEW_COMMAND
 from federation.state.state import FederationState
 from federation.sync.arrivals import find_positions_before
 from federation.sync.grants import Grant, admit
@@ -57,7 +58,7 @@ class RecoveryReconciler(Reconciler[str]):
     """
 
     _is_catching_up = False
-    _was_recovering = False
+    _was_recovery_mode = False
     #: The controllers whose streams this controller must catch up with before it ends them.
     _revoked_controllers: frozenset[str] = frozenset()
 
@@ -89,12 +90,12 @@ class RecoveryReconciler(Reconciler[str]):
         return recovery.write_due_records
 
     def _log_mode_change(self) -> None:
-        is_recovering = self.replica.is_recovering
-        if is_recovering and not self._was_recovering:
-            _log.warning("in recovery mode after a restore", extra={"next_step": recovery.PREVIEW_COMMAND})
-        elif self._was_recovering and not is_recovering:
+        is_recovery_mode = self.replica.recovery.is_recovery_mode
+        if is_recovery_mode and not self._was_recovery_mode:
+            _log.warning("in recovery mode after a restore", extra={"next_step": PREVIEW_COMMAND})
+        elif self._was_recovery_mode and not is_recovery_mode:
             _log.info("recovery mode ended")
-        self._was_recovering = is_recovering
+        self._was_recovery_mode = is_recovery_mode
 
 
 class MembershipConfirmation(ServicePart):
@@ -144,7 +145,7 @@ class MembershipConfirmation(ServicePart):
 
         def decide(context: WriteContext) -> None:
             check_etag(request.etag or preview.etag, self._compute_etag(self._list_members()), "the membership")
-            if (excluded_members or request.admit) and not replica.is_recovering:
+            if (excluded_members or request.admit) and not replica.recovery.is_recovery_mode:
                 check_autonomy(context, OPERATE)
             self._restore_children(context, caller, preview.members)
             for excluded_member in excluded_members:
@@ -188,7 +189,7 @@ class MembershipConfirmation(ServicePart):
     def _build_preview(self) -> controller_pb2.ConfirmMembershipResponse:
         state, members = self._state, self._list_members()
         preview = controller_pb2.ConfirmMembershipResponse(
-            recovery_mode=self._replica.is_recovering,
+            recovery_mode=self._replica.recovery.is_recovery_mode,
             members=members,
             lost_exclusion_count=lost_exclusion_count(state, self._own_domain),
             etag=self._compute_etag(members),
@@ -340,7 +341,7 @@ def _find_members(members: Sequence[Member], names: Iterable[str], field: str) -
             raise NotFound(
                 f"controller {name} not found downstream of this controller",
                 field=field,
-                next_step=f"list the members: {recovery.PREVIEW_COMMAND}",
+                next_step=f"list the members: {PREVIEW_COMMAND}",
             )
         if len(matches) > 1:
             raise InvalidField(field, f"is ambiguous: {name} is both a controller ID and a domain ID")

@@ -13,7 +13,6 @@ from controller.errors.exceptions import partial_write
 from controller.features.peers.key_change import store_genesis
 from controller.features.peers.surviving_writes import list_surviving_writes
 from controller.fleet.audit.entries import write_audit
-from controller.fleet.recovery import require_not_recovering
 from controller.fleet.state_view import StateView
 from controller.fleet.trust import build_revoked_record, read_domain_trust, trust_key
 from controller.pki.root_of_trust import rotation_key
@@ -30,6 +29,7 @@ from federation.events.identifiers import StreamId
 from federation.limits.values import check_id, check_text
 from federation.rules.keys import KEY_SUPERSEDED, KEY_UNKNOWN
 from federation.rules.root_key_rotation import InvalidRootChain, RootChain, RootChainMismatch, check_chain
+from federation.state.recovery import Action
 from federation.sync.arrivals import find_positions_before
 from federation.writes.key_change import check_planned_genesis, write_planned_genesis
 from federation.writes.root_replacement import list_later_genesis_records
@@ -40,7 +40,6 @@ from federation.writes.stream_revocation import (
     build_revocation,
     count_voided_events,
     decide_revocation,
-    may_lack_events,
     require_downstream_domain,
 )
 from souverix.formats.bundle.root_chain import InvalidRootFile, read_genesis
@@ -113,13 +112,13 @@ class SigningKeyService(ServicePart):
             )
         # A retry is answered from the stored revocation.
         revocation = STREAM_REVOKED.read(state, domain, subject) or records_pb2.StreamRevocation()
-        lacks_events = may_lack_events(state, controller, is_recovering=self._replica.is_recovering)
+        lacks_events = self._replica.recovery.forbids_ending_streams(controller)
 
         def decide(context: WriteContext) -> None:
             nonlocal revocation
-            is_recovering, reason = self._replica.is_recovering, request.reason
+            is_deferred, reason = context.proposal.recovery.forbids_ending_streams(controller), request.reason
             if since_ms is None:
-                revocation = decide_revocation(state, controller, domain, reason, is_recovering=is_recovering)
+                revocation = decide_revocation(state, controller, domain, reason, is_deferred=is_deferred)
             else:
                 self._check_retention(domain, context.proposal.wall_ms - since_ms)
                 revocation = build_revocation(state, controller, domain, cut_positions, reason)
@@ -165,7 +164,7 @@ class SigningKeyService(ServicePart):
         def decide(context: WriteContext) -> None:
             check_public_key("public_key", request.public_key)
             # The restore may have lost the controller's revocation.
-            require_not_recovering(self._state, self._replica.identity, "grant a signing key")
+            self._replica.recovery.require(Action.GRANT_SIGNING_KEY)
             caller.require_restore_proof("grant a signing key")
             grant = build_planned_grant(context.proposal, request.controller, domain, request.public_key)
             context.write(domain, subject, KEY_GRANT, grant)
@@ -193,7 +192,7 @@ class SigningKeyService(ServicePart):
             raise InvalidField("genesis", "must grant this key, and be sent to the root controller")
 
         def check() -> None:
-            require_not_recovering(self._state, replica.identity, "change its signing key")
+            replica.recovery.require(Action.CHANGE_OWN_KEY)
             next_key = replica.keys.get_key_to_grant()
             if next_key is None or next_key.key_id != key.key_id:
                 raise WrongState(f"key {key.key_id} is not waiting for a grant", field="public_key")

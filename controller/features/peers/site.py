@@ -23,7 +23,7 @@ def describe_site(replica: Replica, visible_roots: Sequence[str]) -> controller_
         domain=own_domain,
         visible_domains=top_domains,
         home_domain=own_domain if is_own_visible else fallback_domain,
-        recovery_mode=replica.is_recovering,
+        recovery_mode=replica.recovery.is_recovery_mode,
     )
     record = authority.records.get(own_domain)
     if record is None or not record.parent:

@@ -37,6 +37,7 @@ from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from federation.events.aspects import CERTIFICATE_AUTHORITY, LOG_ROLLED_BACK, TRUST_REPORT
 from federation.state.applied import AppliedCommit, Topic, listens_to
+from federation.state.recovery import Action
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.records_pb2 import CertificateAuthority, TrustReport
 from souverix.pkcs11.keys import Pkcs11Key, ensure_ca_key, read_ca_key
@@ -223,7 +224,7 @@ class RotationReconciler(Reconciler[str]):
         """Signs a child's new or orphaned CA, or re-signs its existing CAs after the local CA's key has changed."""
         trust, own_trust = read_domain_trust(self.state, domain), read_domain_trust(self.state, self._domain)
         ca = issuer.current_ca()
-        if trust is None or not trust.certificates or self.replica.is_recovering:
+        if trust is None or not trust.certificates or self.replica.recovery.forbids(Action.SIGN_CHILD_CA):
             return None
         if own_trust is not None and own_trust.is_withdrawn(ca.certificate):
             return None

@@ -19,6 +19,7 @@ from controller.rpc.services import ServicePart
 from controller.scheduling.sliced_scan import iter_in_slices
 from federation.errors import DomainOutOfScope
 from federation.limits.values import check_id
+from federation.state.recovery import Action, recovery_mode_error
 from souverix.trust.secret_values import parse_key_domain
 from souverix.v1 import secret_pb2
 
@@ -53,10 +54,10 @@ class SecretService(ServicePart):
                 f"domain {domain} is upstream of this controller; request its encryption key from {controller}",
                 domain=domain,
             )
-        recovery.require_not_recovering(state, self._replica.identity, "accept new domain secrets")
+        self._replica.recovery.require(Action.ACCEPT_CIPHERTEXT)
         holder = get_key_holder_domain(state, domain)
         if controller and recovery.recovering_since_ms(state, holder) is not None:
-            raise recovery.recovery_mode_error(controller, "accept new domain secrets")
+            raise recovery_mode_error(controller, Action.ACCEPT_CIPHERTEXT)
         key = get_current_secret_key(state, domain)
         if key is not None and key.revocation_digest != compute_revocation_digest(state, domain):
             key = None  # Its controller has not learned of a revocation yet.

@@ -21,6 +21,7 @@ from controller.replica.replica import Replica
 from federation.events.aspects import LOG_ROLLED_BACK, SECRET_KEY, STREAM_REVOKED
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit, Topic, listens_to
+from federation.state.recovery import Action
 from federation.writes.proposal import Proposal
 from souverix.trust.secret_messages import build_domain_key_message, check_domain_key, endorse_key
 from souverix.v1.audit_pb2 import AuditRecord
@@ -74,7 +75,7 @@ class SecretKeyReconciler(Reconciler[str]):
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """Publishes the secret encryption key of a local domain, or wraps keys for a downstream controller."""
-        if self.replica.is_recovering:
+        if self.replica.recovery.forbids(Action.SHARE_ENCRYPTION_KEYS):
             return None
         if self.replica.membership_copies.has_work():
             # Sync membership copies first. A peer that returns a rotated key after a restore must also return the
@@ -130,7 +131,7 @@ class SecretKeyReconciler(Reconciler[str]):
         return None
 
     def _write(self, action: str, record_key: Key, name: str, body: Any, proposal: Proposal) -> None:
-        if self.replica.is_recovering or must_resume(self.state, self._domain):
+        if self.replica.recovery.forbids(Action.SHARE_ENCRYPTION_KEYS) or must_resume(self.state, self._domain):
             return  # Recovery mode has started since `reconcile`, or is about to resume.
         if record_key.domain in self.state.authority.records:
             proposal.write(*record_key, body, principal=self.principal)

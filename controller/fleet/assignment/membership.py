@@ -31,7 +31,8 @@ from controller.fleet.desired.effective import PolicyAtRevision
 from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.history import histories_on_path
 from controller.fleet.state_view import StateView, committed_state
-from federation.events.incarnations import FIRST_INCARNATION
+from federation.events.identifiers import Identity
+from federation.state.recovery import Action, RecoveryStatus
 from federation.writes.placement import can_repeat_arrival, find_lost_arrival, move_node, repeat_arrival, undo_move
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import records_pb2
@@ -173,11 +174,10 @@ def _find_invented_pins(node: AssignedNode, new_domain: str) -> list[str]:
     state, record = committed_state(node.state_view), node.record
     own_domain = state.authority.find_domain_served_by(state.controller)
     writers = {writer for writer, _ in iter_writers(node.state_view, node.domain, node.subject, record)}
-    if (
-        own_domain is None
-        or state.get_own_incarnation() != FIRST_INCARNATION
-        or writers.issubset(state.authority.controllers_on_path(new_domain))
-    ):
+    if own_domain is None or writers.issubset(state.authority.controllers_on_path(new_domain)):
+        return []
+    identity = Identity(state.controller, own_domain, state.get_own_incarnation())
+    if RecoveryStatus(state, identity).forbids(Action.ASSUME_COMPLETE_LOG):
         return []
     pins = {policy: pin.removeprefix(EXCLUSION_PREFIX) for policy, pin in record.pins.items()}
     return [

@@ -28,7 +28,8 @@ from federation.events.aspects import ACTUAL_STATE, PLACEMENT, RESTORE_HOLD
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Identity, Key
-from federation.events.incarnations import FIRST_INCARNATION, get_generation_end, get_start_time_ms
+from federation.events.incarnations import get_generation_end, get_start_time_ms
+from federation.state.recovery import Action, RecoveryStatus
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.assignment_pb2 import RestoreHold, StepComponent
 from souverix.v1 import node_pb2
@@ -42,7 +43,7 @@ def awaits_first_report(state_view: StateView, identity: Identity, domain: str, 
     `source` is the ID of the agent's state directory. An agent that finds its reports missing renews that ID and
     reports again, so a stored report with the same ID is still the latest.
     """
-    if identity.incarnation == FIRST_INCARNATION:
+    if not RecoveryStatus(committed_state(state_view), identity).forbids(Action.ASSUME_COMPLETE_LOG):
         return False
     reports = state_view.siblings(Key(domain, subject, ACTUAL_STATE))
     is_latest = any(report.event().report_source == source for report in reports)
@@ -62,7 +63,7 @@ def suggests_rollback(state_view: StateView, identity: Identity, domain: str, su
 def review_report(proposal: Proposal, domain: str, subject: str, actual: node_pb2.ActualState) -> None:
     """Updates the record of a node ("nodes/{id}") for its new report `actual`. Call this before writing the report."""
     identity = proposal.identity
-    if identity.incarnation == FIRST_INCARNATION:
+    if not proposal.recovery.forbids(Action.ASSUME_COMPLETE_LOG):
         return
     components = stored_components = read_restore_hold(proposal, domain, subject)
     is_first = _is_first_report(proposal, identity, domain, subject)

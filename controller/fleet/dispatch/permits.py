@@ -45,7 +45,7 @@ from controller.fleet.gate.changes import Change, Stage
 from controller.fleet.gate.rules import Gate
 from controller.fleet.state_view import StateView, set_time
 from federation.events.aspects import COMMAND, LINK_STATE, NODE_SPEC
-from federation.events.incarnations import FIRST_INCARNATION
+from federation.state.recovery import Action
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import action_pb2
 from souverix.internal.v1.assignment_pb2 import ChangePermit
@@ -271,7 +271,7 @@ class PermitDrafter:
         if (running_ids := self._find_running(node)) is not None:
             return _runs_change(proposal, domain, running_ids)
         link = LINK_STATE.read(proposal, domain, f"nodes/{node}")
-        is_restored = proposal.identity.incarnation != FIRST_INCARNATION
+        is_restored = proposal.recovery.forbids(Action.ASSUME_COMPLETE_LOG)
         return is_restored and link is not None and link.mode in _CONNECTED_MODES
 
     def _release(self, domain: str, node: str, changes: Changes) -> None:

@@ -23,6 +23,7 @@ from controller.nodelink.staging import MAX_BYTES, MAX_REPORTS, BacklogViolation
 from controller.replica.journal import Journal
 from controller.replica.recovery import POLL_INTERVAL_S
 from controller.scheduling.steady_clock import wall_clock_ms
+from federation.state.recovery import Action
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import reconnect_pb2
 
@@ -106,7 +107,7 @@ class Reconnect:
     async def commit_reports(self) -> None:
         """Commits the node's reports until cancelled. Raises the errors of `ReportIntake.run`."""
         replica, link = self._link_manager.replica, self.link
-        while not replica.steady_clock.has_recovered() and suggests_rollback(  # noqa: ASYNC110
+        while replica.recovery.forbids(Action.RECONCILE) and suggests_rollback(  # noqa: ASYNC110
             replica.state, self.journal.identity, link.domain, f"nodes/{link.node}", link.source
         ):
             await asyncio.sleep(POLL_INTERVAL_S)

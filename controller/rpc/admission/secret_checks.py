@@ -2,13 +2,13 @@
 
 from google.protobuf.message import Message
 
-from controller.fleet import recovery
 from controller.fleet.awaiting_domains import require_joined
 from controller.fleet.secret_history import build_secrets_record
 from controller.rpc.admission.change import RecordChange
 from controller.rpc.template_checks import find_configurations
 from federation.errors import InvalidWrite
 from federation.events.aspects import SECRETS_ADDED
+from federation.state.recovery import Action
 from souverix.trust.documents import struct_to_document
 from souverix.trust.secret_values import (
     PREFIX,
@@ -58,8 +58,7 @@ def check_recovery_mode(change: RecordChange) -> None:
     """
     secrets = _collect_secrets(change.new)
     if secrets and any(parse_key_name(ciphertext) for _, ciphertext in secrets - _collect_secrets(change.old)):
-        proposal = change.after
-        recovery.require_not_recovering(proposal.state, proposal.identity, "accept new domain secrets")
+        change.after.recovery.require(Action.ACCEPT_CIPHERTEXT)
 
 
 def record_secrets(change: RecordChange) -> None:

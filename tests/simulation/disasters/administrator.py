@@ -4,10 +4,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from controller.fleet import recovery
 from federation.events.aspects import KEY_GRANT, RETIREMENT, REVOCATION, STREAM_REVOKED
 from federation.events.codec import Write
 from federation.events.identifiers import Key, StreamId
+from federation.state.recovery import Action
 from federation.state.retirement import retirement_key
 from federation.state.state import FederationState
 from federation.sync import grants
@@ -93,7 +93,7 @@ class Administrator:
 
         def declare(proposal: Proposal) -> None:
             if proposal.state.authority.get_record(zone.domain) is None:
-                recovery.require_not_recovering(proposal.state, proposal.identity, "add children")
+                proposal.recovery.require(Action.ADMIT_CONTROLLER)
                 self._world.trace(f"{zone.name} joins")
                 duties.write_declaration(proposal, zone)
 
@@ -134,7 +134,7 @@ class Administrator:
 
         def decide(proposal: Proposal) -> None:
             state = proposal.state
-            if not recovery.is_recovering(state, proposal.identity):
+            if not proposal.recovery.is_recovery_mode:
                 return
             undone = {withdrawal.zone for withdrawal in self.withdrawals if withdrawal.is_undone(state)}
             members = {domain for domain in state.authority.records if has_joined(state, domain)}
@@ -197,8 +197,8 @@ class Administrator:
 
     def _revoke_controller(self, proposal: Proposal, zone: Controller) -> None:
         state, subject = proposal.state, f"controllers/{zone.name}"
-        is_recovering = recovery.is_recovering(state, proposal.identity)
-        revocation = decide_revocation(state, zone.name, zone.domain, reason_for(zone), is_recovering=is_recovering)
+        is_deferred = proposal.recovery.forbids_ending_streams(zone.name)
+        revocation = decide_revocation(state, zone.name, zone.domain, reason_for(zone), is_deferred=is_deferred)
         proposal.write(zone.domain, subject, STREAM_REVOKED, revocation, principal=PRINCIPAL)
         if self._world.happens(0.5):
             grant_key(proposal, zone, is_replacement=True)

@@ -4,8 +4,8 @@ import gc
 from collections.abc import Callable
 from functools import partial
 
-from controller.fleet.recovery import is_recovering
 from federation.events.identifiers import StreamId
+from federation.state.recovery import RecoveryStatus
 from federation.writes.stream_revocation import Position
 from tests.simulation import invariants
 from tests.simulation.attention import follow_attention_items, has_pending_grant
@@ -128,7 +128,7 @@ class _Scenario:
         """
         self._settle()
         leader = leader_of(self._fleet.victim)
-        if is_recovering(leader.state, leader.identity) and any(
+        if RecoveryStatus(leader.state, leader.identity).is_recovery_mode and any(
             withdrawal.is_undone(leader.state) for withdrawal in self._administrator.withdrawals
         ):
             self._run(partial(self._administrator.confirm, positions))

@@ -37,6 +37,7 @@ from controller.scheduling.steady_clock import SteadyClock
 from federation.errors import FederationError
 from federation.events.aspects import DOMAIN_SPEC, NODE_SPEC, PLACEMENT
 from federation.state.applied import AppliedCommit
+from federation.state.recovery import RecoveryStatus
 from federation.writes.proposal import Proposal
 from souverix.telemetry.port import Telemetry
 from tests.simulation.event_loop import Replacements, TermLoop
@@ -76,7 +77,10 @@ class Leader:
         # A simulated node sends no heartbeats, and its link closes at once when it goes offline.
         self.connectivity = SimpleNamespace(get_measurements=lambda *_: None)
         self.steady_clock = SteadyClock(controller.wall_ms, lambda: round(self.loop.time() * 1000))
-        self.steady_clock.follow_parent(replica.parent_ms, StreamRecovery(self._has_returned_streams).is_complete)
+        self.steady_clock.parent_ms = replica.parent_ms
+        self.recovery = RecoveryStatus(
+            self.state, self.identity, StreamRecovery(self._has_returned_streams).is_complete
+        )
         self._reachability = _Reachability(replica)
         #: Whether the controller cannot sign. It then runs no task that writes, and starts a new term once it can.
         self.is_blocked = bool(replica.proposal().signing_blocked)

@@ -139,7 +139,7 @@ class Thief:
         target = self._world.rng.choice(self._insiders[1:])
         name, domain = target.name, target.domain
         if self._world.happens(0.3):
-            revocation = decide_revocation(proposal.state, name, domain, "by the thief", is_recovering=False)
+            revocation = decide_revocation(proposal.state, name, domain, "by the thief", is_deferred=False)
             self._write(proposal, Key(domain, f"controllers/{name}", aspects.STREAM_REVOKED), revocation)
         elif self._world.happens(0.5):
             revocation = records_pb2.StreamRevocation(

@@ -11,7 +11,6 @@ import gc
 from collections.abc import Callable
 from functools import partial
 
-from controller.fleet.recovery import is_recovering
 from controller.fleet.state_view import find_node_placement
 from controller.replica.genesis import create_later_genesis
 from federation.events import aspects
@@ -277,8 +276,8 @@ class _Scenario:
             revocation = build_revocation(state, name, domain, replica.search(search), reason)
             self._record.kept[reason] = set()
         else:
-            recovering = is_recovering(state, proposal.identity)
-            revocation = decide_revocation(state, name, domain, reason, is_recovering=recovering)
+            is_deferred = proposal.recovery.forbids_ending_streams(name)
+            revocation = decide_revocation(state, name, domain, reason, is_deferred=is_deferred)
             self._record.kept[reason] = find_stolen_writes(
                 commit.SerializeToString()
                 for at in self._list_path(author)

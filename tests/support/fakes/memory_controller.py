@@ -3,6 +3,7 @@
 from collections.abc import Callable, Generator, Mapping, Sequence
 from functools import partial
 from typing import Any
+from unittest import mock
 
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import create_later_genesis
@@ -15,6 +16,7 @@ from federation.events.incarnations import choose_restored_incarnation
 from federation.rules.restrictions import KnownInvalidations
 from federation.rules.root_key_rotation import genesis_message, sign_rotation
 from federation.state.applied import AppliedCommit
+from federation.state.recovery import RecoveryStatus
 from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_domain, full_autonomy
 from federation.writes.key_change import find_key_to_retire, write_key_retirement, write_planned_genesis
@@ -224,9 +226,10 @@ class MemoryController:
         self.retire_keys()
 
     def retire_keys(self) -> None:
-        """Records the final positions of the keys that the current key replaces."""
-        while key_id := find_key_to_retire(self.state, self.identity, self.signer.key_id, may_lack_events=False):
-            self.submit(partial(write_key_retirement, old_key_id=key_id))
+        """Records the final positions of the keys that the current key replaces, as if any recovery had ended."""
+        with mock.patch.object(RecoveryStatus, "forbids", return_value=False):
+            while key_id := find_key_to_retire(self.state, self.identity, self.signer.key_id):
+                self.submit(partial(write_key_retirement, old_key_id=key_id))
 
     def revoke_controller(
         self, controller: str, positions: Mapping[StreamId, Position] | None = None

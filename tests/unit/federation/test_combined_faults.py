@@ -7,6 +7,7 @@ from controller.pki.signing import Ed25519Signer
 from federation.errors import SigningKeyNotActive
 from federation.events.aspects import ACTUAL_STATE, POLICY, STREAM_REVOKED
 from federation.events.identifiers import Key, Lane, StreamId
+from federation.state.recovery import RecoveryStatus
 from federation.sync.bundle_forks import BundleForkDetector
 from federation.sync.bundles import stream_positions
 from federation.sync.divergence import DivergenceTracker
@@ -57,14 +58,14 @@ def test_recovery_mode_outlasts_a_revocation_that_voids_its_record(tree: Comprom
 
     replace_region_key(tree)
 
-    assert recovery.is_recovering(tree.region.state, tree.region.identity)
+    assert RecoveryStatus(tree.region.state, tree.region.identity).is_recovery_mode
 
 
 def test_session_restarts_for_valid_events_that_a_deferred_revocation_has_kept_out(tree: CompromisedTree) -> None:
     region, zone = tree.region, tree.zone
     zone.write_policy(ZONE, "v1")
     stream = StreamId(ZONE, zone.identity.origin, Lane.CONTROL)
-    deferred = decide_revocation(region.state, zone.name, ZONE, "stolen", is_recovering=True)
+    deferred = decide_revocation(region.state, zone.name, ZONE, "stolen", is_deferred=True)
     region.submit(lambda p: p.write(ZONE, f"controllers/{zone.name}", STREAM_REVOKED, deferred, principal="x"))
     tracker = DivergenceTracker(scope_of(region, PeerRole.CHILD, zone))
     tracker.record_position(stream, sync_pb2.StreamPosition(sequence=zone.state.received(stream)))

@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from controller.fleet import log_rollback, recovery
+from controller.fleet import recovery
 from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import EXISTENCE, KEY_GRANT, STREAM_REVOKED
 from federation.events.chain import build_signed_batches, chain_start
@@ -14,6 +14,7 @@ from federation.events.identifiers import Dot, Origin
 from federation.events.incarnations import LAST_INCARNATION, get_generation
 from federation.events.merge import context_after
 from federation.rules.acceptance import CONTEXT_UNKNOWN, COUNTER_TOO_HIGH
+from federation.state.recovery import RecoveryStatus, rollback_record_key
 from federation.writes.proposal import MAX_EVENT_BYTES, Proposal
 from federation.writes.receive import ReceiveResult
 from federation.writes.repair import reappend_preempted
@@ -46,13 +47,13 @@ def future_of(controller: MemoryController) -> tuple[Dot, ...]:
     return (Dot(controller.identity.origin, 10**9),)
 
 
-def replace(parent: MemoryController, child: MemoryController, *, is_recovering: bool = False) -> Ed25519Signer:
+def replace(parent: MemoryController, child: MemoryController, *, is_deferred: bool = False) -> Ed25519Signer:
     """Revokes a controller, and returns the key that its replacement is granted."""
     key, name, domain = Ed25519Signer.generate(), child.name, child.identity.domain
 
     def decide(proposal: Proposal) -> None:
         state, subject = proposal.state, f"controllers/{name}"
-        revocation = decide_revocation(state, name, domain, "stolen", is_recovering=is_recovering)
+        revocation = decide_revocation(state, name, domain, "stolen", is_deferred=is_deferred)
         grant = build_key_grant(state, name, domain, key.public_key, parent.now_ms, is_replacement=True)
         proposal.write(domain, subject, STREAM_REVOKED, revocation, principal="user:test")
         proposal.write(domain, subject, KEY_GRANT, grant, principal="user:test")
@@ -328,7 +329,7 @@ def test_a_forged_restore_record_does_not_affect_the_replacements_recovery(
     tree: CompromisedTree, incarnation: str
 ) -> None:
     region = tree.region
-    key = log_rollback.rollback_record_key(region.identity.domain, region.name)
+    key = rollback_record_key(region.identity.domain, region.name)
     record = LogRolledBack(incarnation=incarnation, key_epoch=2**64 - 1, repeats=2**32 - 1)
     record.time.FromMilliseconds(region.now_ms)
     record.end_time.FromMilliseconds(region.now_ms)
@@ -340,9 +341,9 @@ def test_a_forged_restore_record_does_not_affect_the_replacements_recovery(
 
     restore(region, len(region.commits))
 
-    assert recovery.is_recovering(region.state, region.identity)
+    assert RecoveryStatus(region.state, region.identity).is_recovery_mode
     region.submit(confirm_membership)
-    assert not recovery.is_recovering(region.state, region.identity)
+    assert not RecoveryStatus(region.state, region.identity).is_recovery_mode
 
 
 # Generations that a restore has removed.
@@ -356,7 +357,7 @@ def test_a_revocation_covers_a_forgotten_generation(tree: CompromisedTree, case:
     stolen, lost_batches = replace(granter, child), batches_of(granter)
     parent.now_ms += HOUR_MS
     restore(parent, backup)
-    new = replace(parent, child, is_recovering=True)
+    new = replace(parent, child, is_deferred=True)
     if case == "after the cut":
         parent.submit(confirm_membership)
         reconcile(parent)
@@ -378,7 +379,7 @@ def test_a_slow_clock_does_not_revoke_a_replacement(
     lost_batches = batches_of(region)
     region.now_ms -= HOUR_MS
     restore(region, backup)
-    zone.signer = replace(region, zone, is_recovering=True)
+    zone.signer = replace(region, zone, is_deferred=True)
     zone.receive_from(region)
     zone.start_next_incarnation()
     if is_stolen_again:
@@ -405,7 +406,7 @@ def test_a_slow_clock_leaves_no_forgotten_generation_unrevoked(tree: Compromised
     stolen, lost_batches = replace(parent, child), batches_of(parent)
     parent.now_ms -= HOUR_MS
     restore(parent, backup)
-    child.signer = replace(parent, child, is_recovering=case != "not deferred")
+    child.signer = replace(parent, child, is_deferred=case != "not deferred")
     if case == "after the cut":
         parent.submit(confirm_membership)
     child.receive_from(parent)
@@ -425,7 +426,7 @@ def test_a_slow_clock_leaves_no_forgotten_generation_unrevoked(tree: Compromised
 def test_a_cut_after_a_second_restore_spares_the_replacement(tree: CompromisedTree) -> None:
     region = tree.region
     restore(region, len(region.commits))
-    key = replace(region, tree.zone, is_recovering=True)
+    key = replace(region, tree.zone, is_deferred=True)
     restore(region, len(region.commits))
 
     region.submit(confirm_membership)

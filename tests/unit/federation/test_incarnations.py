@@ -2,7 +2,7 @@
 
 import pytest
 
-from controller.fleet.log_rollback import get_latest_record, has_unrecorded_restore, rollback_record_key
+from controller.fleet.log_rollback import get_latest_record, has_unrecorded_restore
 from controller.pki.signing import Ed25519Signer
 from federation.errors import WrongState
 from federation.events.incarnations import (
@@ -16,6 +16,7 @@ from federation.events.incarnations import (
     get_waiting_incarnation,
     is_valid_incarnation,
 )
+from federation.state.recovery import rollback_record_key
 from souverix.internal.v1.records_pb2 import LogRolledBack
 from tests.support.fakes.memory_controller import START_MS, MemoryController
 

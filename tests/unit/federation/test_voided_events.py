@@ -5,6 +5,7 @@ import pytest
 from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import STREAM_REVOKED
 from federation.rules.evidence import MAX_EVIDENCE_PER_STREAM
+from federation.state.recovery import RecoveryStatus
 from federation.state.state import FederationState
 from federation.sync.link_scope import LinkScope
 from federation.sync.name_claims import receive_on_link
@@ -37,8 +38,8 @@ def send_last_batch(sender: MemoryController, receiver: MemoryController) -> Rec
     return receiver.submit(lambda p: p.receive(sender.name, sender.commits[-1].batches[0]))
 
 
-def revoke_zone(region: MemoryController, *, is_recovering: bool) -> None:
-    revocation = decide_revocation(region.state, "zone-control", "zone", "stolen", is_recovering=is_recovering)
+def revoke_zone(region: MemoryController, *, is_deferred: bool) -> None:
+    revocation = decide_revocation(region.state, "zone-control", "zone", "stolen", is_deferred=is_deferred)
     key = "zone", "controllers/zone-control", STREAM_REVOKED
     region.submit(lambda p: p.write(*key, revocation, principal="user:test"))
 
@@ -97,7 +98,7 @@ def test_a_deferred_revocation_may_overtake_the_events_that_its_author_has(tree:
     root, region, zone = tree
     zone.write_policy("zone", "v1")
     region.receive_from(zone)
-    revoke_zone(region, is_recovering=True)
+    revoke_zone(region, is_deferred=True)
 
     send_last_batch(region, root)
     root.receive_from(region)
@@ -107,7 +108,7 @@ def test_a_deferred_revocation_may_overtake_the_events_that_its_author_has(tree:
 
 def test_a_region_cannot_make_the_root_sign_a_revocation(tree: Tree) -> None:
     root, region, zone = tree
-    revocation = decide_revocation(region.state, zone.name, "zone", "forged", is_recovering=True)
+    revocation = decide_revocation(region.state, zone.name, "zone", "forged", is_deferred=True)
     revocation.deferred_by = root.name
     key = "zone", "controllers/zone-control", STREAM_REVOKED
     region.submit(lambda p: p.write(*key, revocation, principal="user:test"))
@@ -123,8 +124,8 @@ def test_a_replacement_waits_for_the_parents_events_and_keeps_its_new_key(tree: 
     root, region, zone = tree
     zone.write_policy("zone", "v1")
     send_last_batch(zone, root)
-    revoke_zone(region, is_recovering=True)
-    revoke_zone(region, is_recovering=False)
+    revoke_zone(region, is_deferred=True)
+    revoke_zone(region, is_deferred=RecoveryStatus(region.state, region.identity).forbids_ending_streams(zone.name))
     new_key = Ed25519Signer.generate()
     region.grant_key(zone.name, new_key.public_key)
     assert send_last_batch(zone, region) is ReceiveResult.QUARANTINED
@@ -132,10 +133,10 @@ def test_a_replacement_waits_for_the_parents_events_and_keeps_its_new_key(tree: 
     [deferred] = deferred_revocations.iter_due_targets(root.state, root.identity)
     root.submit(lambda p: deferred_revocations.write_target(p, deferred))
     send_last_batch(root, region)
-    assert not any(deferred_revocations.iter_due_cuts(region.state, is_recovering=False))
+    assert not any(deferred_revocations.iter_due_cuts(region.state, region.identity))
 
     region.receive_from(root)
-    [due] = deferred_revocations.iter_due_cuts(region.state, is_recovering=False)
+    [due] = deferred_revocations.iter_due_cuts(region.state, region.identity)
     region.submit(lambda p: deferred_revocations.write_cut(p, due))
 
     state = region.state

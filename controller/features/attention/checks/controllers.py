@@ -36,6 +36,7 @@ from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit, listens_to
 from federation.state.dropped_events import is_client_write
 from federation.state.lockout import VOIDED_REVOCATION_ADVICE
+from federation.state.recovery import PREVIEW_COMMAND, may_have_children
 from federation.writes.transfers import find_command_to_unblock_grants
 from souverix.formatting import format_exact_duration
 from souverix.internal.v1 import records_pb2
@@ -214,7 +215,7 @@ def check_log_rollback(context: CheckContext, domain: str) -> CheckResult:
     is_recovering_leaf = (
         not rollback.HasField("end_time")
         and authority.is_within(domain, context.own_domain)
-        and not recovery.may_have_children(authority, domain)
+        and not may_have_children(authority, domain)
     )
     if context.now_ms >= end_ms and not is_recovering_leaf:
         return CheckResult()
@@ -225,7 +226,7 @@ def check_log_rollback(context: CheckContext, domain: str) -> CheckResult:
         if record is not None and record.parent:
             consequence += "it has caught up with its parent, or "
         else:
-            next_step = recovery.PREVIEW_COMMAND
+            next_step = PREVIEW_COMMAND
         consequence += "an administrator confirms its membership"
     if rollback.repeats > MAX_REPEATS_PER_RESTORE:
         severity = Severity.HIGH
@@ -270,7 +271,7 @@ def check_recovery_mode(context: CheckContext, domain: str) -> CheckResult:
         f"{record.controller} was restored from a backup and may trust controllers that have since "
         f"been removed. It rejects new domains, controllers and domain secrets until {catch_up_clause}an "
         "administrator confirms its membership list with the restore proof",
-        recovery.PREVIEW_COMMAND,
+        PREVIEW_COMMAND,
     )
     return CheckResult((condition,))
 

@@ -7,11 +7,11 @@ from controller.features.attention.probe import ProbeContext, probe
 from controller.features.attention.probes.moves import format_rebuild_advice
 from controller.fleet.attention.rules import Severity
 from controller.fleet.attention.signals import RejectedGrant, Signals, UnknownToParent
-from controller.fleet.recovery import PREVIEW_COMMAND
 from controller.sync.pending_grants import admit_command, find_lost_children
 from federation.events.aspects import KEY_GRANT
 from federation.events.identifiers import Origin
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN, OUT_OF_SCOPE
+from federation.state.recovery import PREVIEW_COMMAND
 from federation.state.state import FederationState
 from federation.sync.grants import Grant
 from federation.writes.signing_blocked import is_in_lost_generation, signing_blocked_error

@@ -16,8 +16,6 @@ from controller.features.rollouts.gauges import RolloutGauges
 from controller.features.rotation.reconciler import RotationReconciler
 from controller.features.rotation.status import report_key
 from controller.fleet.attention.rules import AttentionLimits
-from controller.fleet.log_rollback import rollback_record_key
-from controller.fleet.recovery import is_recovering
 from controller.fleet.rollouts.domain_rollouts import DomainRollout, domain_rollouts_in
 from controller.fleet.trust import trust_key, trust_on_path
 from controller.fleet.twin.hops import Hop, get_link_key
@@ -26,6 +24,7 @@ from controller.readmodel.live_columns import LiveColumns
 from federation.events.aspects import LIFECYCLE
 from federation.events.identifiers import Key, Origin
 from federation.state.applied import AppliedCommit
+from federation.state.recovery import RecoveryStatus, rollback_record_key
 from federation.sync.lag import compute_sync_debt
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
@@ -217,7 +216,7 @@ def test_rotation_queues_every_child_whose_inputs_changed(steps: Steps) -> None:
 
     def read_inputs(child: str) -> object:
         records = [trust.record for trust in trust_on_path(state, child)]
-        return records, report_key(child).read(state), is_recovering(state, root.identity)
+        return records, report_key(child).read(state), RecoveryStatus(state, root.identity).is_recovery_mode
 
     inputs = {}
     for applied in run_steps(root, steps):

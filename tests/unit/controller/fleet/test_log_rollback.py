@@ -9,6 +9,7 @@ from controller.features.attention.conditions import Condition
 from controller.features.attention.state_check import CheckContext
 from controller.fleet import log_rollback
 from controller.fleet.attention.rules import AttentionLimits, Severity
+from federation.state.recovery import rollback_record_key
 from federation.writes.proposal import Proposal
 from tests.support.fakes.memory_controller import ROOT, MemoryController, root_controller
 
@@ -17,7 +18,7 @@ HOUR_MS = 3_600_000
 
 def go_on(controller: MemoryController, times: int) -> None:
     """Records the given number of log rollbacks."""
-    key = log_rollback.rollback_record_key(ROOT, controller.name)
+    key = rollback_record_key(ROOT, controller.name)
     for number in range(2, 2 + times):
         record = log_rollback.build_rollback_record(controller.state, ROOT, f"1-{number:016x}", controller.now_ms)
         write = partial(Proposal.write, body=record, principal="controller:root")
@@ -33,14 +34,14 @@ def item_of(controller: MemoryController) -> Condition:
 def test_restored_backup_is_repaired_immediately() -> None:
     root = root_controller()
     go_on(root, 2)
-    assert log_rollback.pause_s(root.state, log_rollback.rollback_record_key(ROOT, root.name)) == 0
+    assert log_rollback.pause_s(root.state, rollback_record_key(ROOT, root.name)) == 0
     assert "recovers missing events from its peers" in item_of(root).message
     assert item_of(root).severity is Severity.LOW
 
 
 def test_clones_that_roll_each_other_back_are_throttled_and_reported() -> None:
     root = root_controller()
-    key = log_rollback.rollback_record_key(ROOT, root.name)
+    key = rollback_record_key(ROOT, root.name)
     pauses = []
     for _ in range(14):
         go_on(root, 1)
@@ -56,4 +57,4 @@ def test_rollbacks_older_than_an_hour_are_ignored() -> None:
     go_on(root, 14)
     root.now_ms += HOUR_MS
     go_on(root, 1)
-    assert log_rollback.pause_s(root.state, log_rollback.rollback_record_key(ROOT, root.name)) == 0
+    assert log_rollback.pause_s(root.state, rollback_record_key(ROOT, root.name)) == 0

@@ -262,8 +262,8 @@ async def test_temporary_clock_jump_does_not_expire_a_verification(
     await until(lambda: attestation_state(controller) == VERIFIED)
     true_ns = time.time_ns
     monkeypatch.setattr(time, "time_ns", lambda: true_ns() + 86_400_000_000_000)
-    sweep = Mock(wraps=controller.replica.steady_clock.has_recovered)
-    monkeypatch.setattr(controller.replica.steady_clock, "has_recovered", sweep)
+    sweep = Mock(wraps=controller.replica.has_waited_for_parent)
+    monkeypatch.setattr(controller.replica, "has_waited_for_parent", sweep)
     await until(lambda: sweep.call_count > 2)
     assert attestation_state(controller) == VERIFIED
 

@@ -129,7 +129,7 @@ async def test_reconciler_that_needs_recovery_waits_for_it(
 ) -> None:
     monkeypatch.setattr("controller.replica.reconciler.POLL_INTERVAL_S", 0.01)
     known: list[bool] = []
-    controller.replica.steady_clock.has_recovered = lambda: bool(known)
+    controller.replica.has_waited_for_parent = lambda: bool(known)
     patient = Copier(controller.replica)
     patient.needs_recovery = True
     [subject] = await write(controller, "p1")

@@ -6,9 +6,9 @@ from unittest import mock
 
 from controller.features.nodes.late_writes import RETRY_S, LateWriteReconciler
 from controller.features.rotation.successors import CompromisePropagator
-from controller.fleet.recovery import is_recovering
 from controller.replica.reconciler import Reconciler
 from federation.events.aspects import NODE_SPEC
+from federation.state.recovery import RecoveryStatus
 from federation.writes import moves
 from federation.writes.placement import find_late_writes
 from federation.writes.proposal import Proposal
@@ -41,6 +41,7 @@ class RestoredSite(MovingSite):
         root.write_policy(ROOT, "written after the restore")
         root.receive(region.name, region.commits[-2].batches[0])
         self.replica = mock.Mock(state=root.state, identity=root.identity)
+        type(self.replica).recovery = property(lambda _: RecoveryStatus(root.state, root.identity))
         self.replica.config.controller.id = root.name
 
     def recover_cutoff(self) -> None:
@@ -95,7 +96,7 @@ async def test_no_node_write_is_copied_while_the_cutoff_may_still_return() -> No
     site = RestoredSite()
     reconciler = LateWriteReconciler(site.replica)
     reconciler.enqueue_initial()
-    assert is_recovering(site.root.state, site.root.identity)
+    assert site.replica.recovery.is_recovery_mode
     assert find_late_writes(site.root.state, site.root.name, NODE)
     assert await reconciler.reconcile(NODE) == RETRY_S
 

@@ -22,7 +22,7 @@ def test_a_partner_that_looks_idle_must_be_known_to_be_idle(
     monkeypatch: pytest.MonkeyPatch, is_restored: bool, partner_work: list[str] | None, is_granted: bool
 ) -> None:
     if is_restored:
-        monkeypatch.setattr("controller.fleet.dispatch.permits.FIRST_INCARNATION", "earlier")
+        monkeypatch.setattr("federation.state.recovery.FIRST_INCARNATION", "earlier")
     site, spec = AssignmentHarness(), node_pb2.NodeSpec(labels={"pair": "oslo"})
     site.configure(redundancy_groups={"label": "pair"})
 
