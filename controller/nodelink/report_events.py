@@ -11,9 +11,10 @@ from typing import NamedTuple
 
 from controller.fleet.assignment.restore_review import review_report
 from controller.fleet.gauges.outbox import GaugeOutbox, publish_reports
-from controller.fleet.held_reports import find_held_report
+from controller.fleet.held_reports import find_held_report, find_latest_report
 from controller.fleet.state_view import StateView, find_node_placement, set_time
 from controller.fleet.supply.hardware import preserve_first_hardware
+from controller.fleet.twin.drift_onset import set_change_time
 from controller.fleet.twin.node import DROPPED_REPORTS_WINDOW_S
 from controller.nodelink.budgets import REPORT_COST_BYTES, REPORTED_ASPECTS, NodeBudgets
 from controller.replica.retrying_commits import MAX_SUBMISSION_BYTES
@@ -136,6 +137,9 @@ def draft_reports(
         aspect = entry.aspect
         if aspect == ACTUAL_STATE:
             set_time(entry.report.actual_state.runtime.last_heartbeat_time, now_ms)
+            previous = find_latest_report(proposal, domain, subject)
+            limits = gauges.get_thresholds(domain).value_limits
+            set_change_time(entry.report.actual_state, previous.body() if previous else None, limits, now_ms)
             review_report(proposal, domain, subject, entry.report.actual_state)
             aspect = gauges.select_aspect(proposal, domain, subject, source, entry.report.actual_state)
         elif aspect == INVENTORY:

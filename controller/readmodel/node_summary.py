@@ -93,7 +93,7 @@ from souverix.internal.v1 import records_pb2
 from souverix.v1 import node_pb2, observation_pb2
 
 #: Increment this whenever the same records produce a different summary, for example when the drift rules change.
-SUMMARY_VERSION = 24
+SUMMARY_VERSION = 25
 
 #: Clock skew is clamped to this value (68 years) to fit its column.
 MAX_AHEAD_S = 2**31 - 1
@@ -192,8 +192,8 @@ class NodeSummary(NamedTuple):
     policy_updates: Annotated[UInt8, Field(f"{BACKLOG}.policy_updates", "policy_updates")] = 0
     #: When the node's override took effect or its last policy step started, whichever is later.
     desired_ms: Int64 = NEVER
-    #: When the node last applied a change, according to its own clock.
-    applied_ms: Int64 = NEVER
+    #: The `change_time` of the node's last report.
+    change_ms: Int64 = NEVER
     #: When the node's last report took effect.
     report_ms: Int64 = NEVER
     #: Hash of the last report, with `LimitResults` in place of its measurements.
@@ -537,8 +537,8 @@ def _derive_component_fields(bodies: Bodies) -> dict[str, Any]:
     if actual is not None:
         fields["release"] = _get_reported_release(actual, component_type)
         fields["installed"] = list_installed_components(actual)
-        if actual.HasField("last_applied_time"):
-            fields["applied_ms"] = actual.last_applied_time.ToMilliseconds()
+        if actual.HasField("change_time"):
+            fields["change_ms"] = actual.change_time.ToMilliseconds()
         if actual.components:
             fields["usual_update_s"] = estimate_update_s(actual)
             latest_states = {update.state for component in actual.components for update in component.updates[:1]}

@@ -468,3 +468,27 @@ def test_a_bundle_from_the_parent_dates_all_ancestors(fleet: Fleet) -> None:
     island.admin = root.admin  # The local administrator cannot read upstream nodes.
     assert island.node("n1").as_of_time.seconds >= write_s
     assert island.node("n2").as_of_time.seconds >= write_s
+
+
+def test_a_command_result_is_waiting_until_it_is_exported(fleet: Fleet, island: Controller) -> None:
+    fleet.root.ctl("command ping pump-1")
+    fleet.root.send_bundle(island)
+    fleet.advance(seconds=5)
+
+    assert headline(island).endswith("Reports or other automatic events waiting.")
+    assert "automatic events waiting, 0 exported" in island.ctl("get peers").out
+    island.send_bundle(fleet.root)
+    assert headline(island).endswith("No changes waiting.")
+
+
+def test_the_release_of_a_withheld_revision_is_waiting(sites: Sites, island: Controller) -> None:
+    root = sites.fleet.root
+    sites.add_node("n1")
+    sites.push("2.0", {"soakTime": "60s"})
+    sites.wait(5)
+    root.send_bundle(island)
+    assert "No changes waiting" in headline(root)
+
+    sites.wait(120)
+
+    assert "automatic events waiting" in headline(root)

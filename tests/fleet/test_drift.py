@@ -1,14 +1,16 @@
 """Drift is visible at every level, can be waived, and clears when the node applies its desired state."""
 
 import json
+import time
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
 
 from souverix.cli.exit_codes import ExitCode
-from souverix.v1 import domain_pb2, drift_pb2, node_pb2
-from tests.fleet.fleet import Controller, Fleet
+from souverix.v1 import attention_pb2, domain_pb2, drift_pb2, node_pb2
+from tests.fleet.console import console_page
+from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.node_config import config_file
 
 
@@ -122,3 +124,38 @@ def test_the_cli_shows_waives_and_watches_drift(zone: Controller) -> None:
 
     zone.ctl(waive, code=ExitCode.CONFLICT)
     zone.ctl("get drift nowhere", code=ExitCode.NOT_FOUND)
+
+
+def test_drift_is_dated_from_its_first_report_and_survives_unrelated_edits(fleet: Fleet, zone: Controller) -> None:
+    root, snoozed = fleet.root, [attention_pb2.ATTENTION_STATE_SNOOZED]
+    root.ctl("create policy global/base --config app:mode=hard")
+    fleet.advance(seconds=120)
+    edit_by_hand(fleet, {"mode": "soft"})
+    edit_s = int(time.time())
+    fleet.advance(seconds=60)
+    [item] = root.attention("NODE_DRIFT")
+    assert edit_s <= item.since.seconds <= edit_s + 5
+    assert "differs: components.app.configuration.mode" in console_page(fleet, "/nodes/edge-1?kind=drift").text
+
+    root.ctl(f"set attention {item.id} --state snoozed --duration 4h --reason tonight")
+    root.ctl("set policy global/base --priority 1")
+    fleet.record_reports(fleet.hosts[-1], count=1)
+    fleet.advance(seconds=15)
+    root.restart()
+    fleet.advance(seconds=RECONNECT_TIME_S)
+
+    for controller in (root, zone):
+        assert [found.since for found in controller.attention("NODE_DRIFT", states=snoozed)] == [item.since]
+
+
+def test_a_snooze_outlasts_edits_while_a_node_has_not_reached_its_desired_state(fleet: Fleet, zone: Controller) -> None:
+    zone.ctl("set desired-state edge-1 --version app=9.0.0")
+    fleet.advance(seconds=30)
+    [item] = zone.attention("NODE_DRIFT")
+    zone.ctl(f"set attention {item.id} --state snoozed --duration 4h --reason tonight")
+
+    zone.ctl("set desired-state edge-1 --config other:mode=hard")
+    fleet.advance(seconds=15)
+
+    [snoozed] = zone.attention("NODE_DRIFT", states=[attention_pb2.ATTENTION_STATE_SNOOZED])
+    assert snoozed.since == item.since

@@ -114,12 +114,16 @@ class GaugeOutbox:
         if not has_same_state(published, report):
             return True
         domain, subject = node
-        if domain not in self._thresholds:
-            self._thresholds[domain] = read_domain_thresholds(self._state, domain)
-        thresholds = NodeThresholds(state_view, domain, subject, self._thresholds[domain], now_ms)
+        thresholds = NodeThresholds(state_view, domain, subject, self.get_thresholds(domain), now_ms)
         was_skewed = is_clock_skewed(published, self._attention_limits)
         is_skewed = is_clock_skewed(report, self._attention_limits)
         return was_skewed != is_skewed or thresholds.is_crossed(published, report)
+
+    def get_thresholds(self, domain: str) -> DomainThresholds:
+        """Returns the thresholds that can apply to a domain's nodes."""
+        if domain not in self._thresholds:
+            self._thresholds[domain] = read_domain_thresholds(self._state, domain)
+        return self._thresholds[domain]
 
     # Scheduling.
 

@@ -2,6 +2,7 @@
 
 A change is what a user would count: a request whose result is still current. Two edits of one policy are one change,
 and so is a label on fifty nodes. Reports and other events that controllers write by themselves are not changes.
+These *automatic events* are not counted, but they are detected, because the far side needs a bundle for them too.
 
 The count is derived from the current state, so its cost does not grow with the length of the log. Commands are
 never deleted, so only the unconfirmed ones are read. A site may never confirm any, so only their totals are cached.
@@ -26,6 +27,8 @@ from federation.events.aspects import DECLARED
 from federation.events.identifiers import Lane, StreamId
 from federation.events.incarnations import FIRST_INCARNATION
 from federation.state.state import FederationState
+from federation.sync.link_scope import LinkScope
+from federation.sync.settings import PeerRole
 from souverix.internal.v1 import bundle_pb2
 from souverix.trust.principals import is_member
 from souverix.v1 import connectivity_pb2
@@ -45,7 +48,7 @@ _CONTACT_MARGIN_MS = 2000
 
 
 class _Change(NamedTuple):
-    """The latest event that a user wrote to a resource."""
+    """The latest event that a user wrote to a resource, or the latest automatic one."""
 
     offset: int
     commit_ms: int
@@ -53,6 +56,7 @@ class _Change(NamedTuple):
     sequence: int
     #: Identifies the request. Requests without an ID are told apart by their commit.
     request: tuple[str, str | int]
+    is_automatic: bool
 
 
 class _Totals(NamedTuple):
@@ -62,6 +66,8 @@ class _Totals(NamedTuple):
     exported_count: int
     #: The commit time of the oldest waiting change, or infinity if there is none.
     oldest_waiting_ms: float
+    #: Whether a controller's decision about a resource is waiting, such as the verdict that a revision is stable.
+    has_waiting_decision: bool
 
 
 def get_peer_positions(state: FederationState, links: Links, ledger: BundleLedger, peer: str) -> dict[StreamId, int]:
@@ -91,16 +97,47 @@ class PendingChanges:
             return connectivity_pb2.AirGap()
         history = self._replica.get_bundle_history(hop.far) or bundle_pb2.LedgerPeer()
         # A restore reuses offsets, and may have lost the record of a later export.
-        is_restored = max(history.exported_incarnation, FIRST_INCARNATION) != self._replica.incarnation
-        forgotten_ms = self._get_forgotten_session_ms(hop, history)
-        totals = await self._compute_totals(hop, history.exported_counter)
-        has_changes = totals.waiting_count or totals.exported_count
-        if (is_restored and has_changes) or totals.oldest_waiting_ms <= forgotten_ms:
+        if max(history.exported_incarnation, FIRST_INCARNATION) != self._replica.incarnation:
+            return connectivity_pb2.AirGap(changes_unknown_until_export=True)
+        positions = get_peer_positions(state, self._links, self._handover.ledger, hop.far)
+        totals = await self._compute_totals(hop, positions, history.exported_counter)
+        if totals.oldest_waiting_ms <= self._get_forgotten_session_ms(hop, history):
             return connectivity_pb2.AirGap(changes_unknown_until_export=True)
         changes = connectivity_pb2.PendingChanges(
-            waiting_count=totals.waiting_count, exported_count=totals.exported_count
+            waiting_count=totals.waiting_count,
+            exported_count=totals.exported_count,
+            automatic_events_waiting=totals.has_waiting_decision
+            or await self._has_waiting_stream(hop, positions, history.exported_counter),
         )
         return connectivity_pb2.AirGap(changes=changes)
+
+    def _is_from_this_side(self, hop: Hop, stream: StreamId) -> bool:
+        """Returns False for the far side's own streams, which it has even if its acknowledgement was lost."""
+        tree = self._replica.state.authority
+        writer_domain = tree.find_domain_served_by(stream.origin.controller) or ""
+        return tree.is_within(writer_domain, hop.domain) == (self._replica.config.controller.domain == hop.domain)
+
+    async def _has_waiting_stream(self, hop: Hop, positions: dict[StreamId, int], exported_offset: int) -> bool:
+        """Returns whether the next bundle would have new events about the site.
+
+        Audit entries are ignored, because every import and export writes one.
+        """
+        state, own_domain = self._replica.state, self._replica.config.controller.domain
+        role = PeerRole.PARENT if own_domain == hop.domain else PeerRole.CHILD
+        far_domain = state.authority.find_domain_served_by(hop.far) or ""
+        scope = LinkScope(state, own_domain, state.controller, role, hop.far, far_domain)
+        subtree = state.authority.list_subtree(hop.domain)
+        async for stream in iter_in_slices(state.stream_directory.list_streams(subtree)):
+            progress = state.streams[stream]
+            if (
+                stream.lane is not Lane.AUDIT
+                and progress.received > positions.get(stream, 0)
+                and progress.index.require_offset(progress.received) >= exported_offset
+                and self._is_from_this_side(hop, stream)
+                and scope.is_sent(stream)
+            ):
+                return True
+        return False
 
     def _get_forgotten_session_ms(self, hop: Hop, history: bundle_pb2.LedgerPeer) -> int:
         """Returns when the link's last sync session ended if its acknowledgements were lost in a restart, or else 0."""
@@ -116,19 +153,14 @@ class PendingChanges:
         end_ms = now_ms if end_ms is None else end_ms
         return end_ms + _CONTACT_MARGIN_MS if end_ms > known_ms + _CONTACT_MARGIN_MS else 0
 
-    async def _compute_totals(self, hop: Hop, exported_offset: int) -> _Totals:
+    async def _compute_totals(self, hop: Hop, positions: dict[StreamId, int], exported_offset: int) -> _Totals:
         """Counts the changes from this side of a link that concern the far side, unless it has acknowledged them."""
         state = self._replica.state
         tree = state.authority
-        positions = get_peer_positions(state, self._links, self._handover.ledger, hop.far)
         is_site = self._replica.config.controller.domain == hop.domain
 
         def is_unconfirmed(stream: StreamId, sequence: int) -> bool:
-            if sequence <= positions.get(stream, 0):
-                return False
-            # The far side has its own changes, even if the ledger has lost its acknowledgement.
-            writer_domain = tree.find_domain_served_by(stream.origin.controller) or ""
-            return tree.is_within(writer_domain, hop.domain) == is_site
+            return sequence > positions.get(stream, 0) and self._is_from_this_side(hop, stream)
 
         ancestors = () if is_site else (tree.get_path(hop.domain) or ())[:-1]
         subtree = tree.list_subtree(hop.domain)
@@ -161,7 +193,7 @@ class PendingChanges:
         return totals
 
     async def _list_changes(self, domain: str, collection: str) -> list[_Change]:
-        """Returns the latest change of each resource in a collection."""
+        """Returns the latest changes of each resource in a collection."""
         state = self._replica.state
         version = _get_version(state, domain, collection)
         cached_version, changes = self._cache.get((domain, collection), (None, []))
@@ -169,7 +201,7 @@ class PendingChanges:
             changes = [
                 change
                 async for subject in iter_in_slices(list(state.iter_subjects(domain, collection)))
-                if (change := max(_iter_changes(state, domain, subject), default=None))
+                for change in _list_latest_changes(state, domain, subject)
             ]
             self._cache[domain, collection] = version, changes
         return changes
@@ -184,20 +216,23 @@ async def _iter_command_changes(
             continue
         subjects = state.table.commands.iter_written_after(stream.domain, stream.origin, confirmed)
         async for subject in iter_in_slices(subjects):
-            if change := max(_iter_changes(state, stream.domain, subject), default=None):
+            for change in _list_latest_changes(state, stream.domain, subject):
                 yield change
 
 
 async def _sum_changes(changes: AsyncIterator[_Change], exported_offset: int) -> _Totals:
     """Counts distinct requests. A request is waiting if any of its changes is at or after `exported_offset`."""
     waiting, exported, oldest_waiting_ms = set[object](), set[object](), math.inf
+    has_waiting_decision = False
     async for change in changes:
-        if change.offset < exported_offset:
+        if change.is_automatic:
+            has_waiting_decision |= change.offset >= exported_offset
+        elif change.offset < exported_offset:
             exported.add(change.request)
         else:
             waiting.add(change.request)
             oldest_waiting_ms = min(oldest_waiting_ms, change.commit_ms)
-    return _Totals(len(waiting), len(exported - waiting), oldest_waiting_ms)
+    return _Totals(len(waiting), len(exported - waiting), oldest_waiting_ms, has_waiting_decision)
 
 
 def _get_version(state: FederationState, domain: str, collection: str) -> object:
@@ -213,15 +248,22 @@ def _get_version(state: FederationState, domain: str, collection: str) -> object
     return version
 
 
+def _list_latest_changes(state: FederationState, domain: str, subject: str) -> Iterable[_Change]:
+    """Returns a subject's latest change by a user and its latest automatic one, if they exist."""
+    return {change.is_automatic: change for change in sorted(_iter_changes(state, domain, subject))}.values()
+
+
 def _iter_changes(state: FederationState, domain: str, subject: str) -> Iterator[_Change]:
-    """Yields the current values of a subject that users wrote."""
+    """Yields the current values of a subject, except for reports and bookkeeping."""
     for aspect, writes in state.table.peek(domain, subject).items():
         for write in writes:
-            if aspect in UNAUDITED_ASPECTS or not is_member(write.principal):
+            if aspect in UNAUDITED_ASPECTS:
                 continue
             stream = StreamId(domain, write.origin, aspect.lane)
             index = state.streams[stream].index
             offset = index.require_offset(write.sequence)
             request = write.principal, caller_request_id(write.request_id) or offset
             commit_ms = index.commit_time_ms(write.sequence) or 0
-            yield _Change(offset, commit_ms, stream, write.sequence, request)
+            yield _Change(
+                offset, commit_ms, stream, write.sequence, request, is_automatic=not is_member(write.principal)
+            )

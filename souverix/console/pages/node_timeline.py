@@ -45,6 +45,7 @@ KINDS = {
     "lifecycle": "Lifecycle",
     "update": "Updates",
     "rollback": "Rollbacks",
+    "drift": "Drift",
     "command": "Commands",
     "edit": "Edits",
     "observation": "Observations",
@@ -63,6 +64,7 @@ DECLARED_ASPECTS = (
 
 #: The kinds of events in a node's history, in addition to the changes of `DECLARED_ASPECTS`.
 HISTORY_KINDS = (
+    history_pb2.EVENT_KIND_DRIFT,
     history_pb2.EVENT_KIND_PHASE,
     history_pb2.EVENT_KIND_UPDATE,
     history_pb2.EVENT_KIND_CONNECTIVITY,
@@ -179,6 +181,7 @@ async def _fetch_events(
     return await asyncio.gather(
         fetch(2 * MAX_STATE_CHANGES, kinds=derived_kinds),
         fetch(MAX_STATE_CHANGES, kinds=[history_pb2.EVENT_KIND_CONNECTIVITY]),
+        fetch(MAX_ENTRIES, kinds=[history_pb2.EVENT_KIND_DRIFT]),
         fetch(MAX_ENTRIES, kinds=[history_pb2.EVENT_KIND_LOCAL]),
         fetch(MAX_ENTRIES, kinds=[history_pb2.EVENT_KIND_ATTESTATION], aspects=DECLARED_ASPECTS),
     )
@@ -249,6 +252,8 @@ def describe_event(event: TimelineEvent) -> Entry:
         case history_pb2.EVENT_KIND_UPDATE:
             change, _, reason = event.text.partition(": ")
             return _describe_update(time, event.component, change, state, reason)
+        case history_pb2.EVENT_KIND_DRIFT:
+            return Entry("drift", time, "drift", state, event.text)
         case history_pb2.EVENT_KIND_ATTESTATION:
             # The chain of custody reserves "verified" for a TPM's proof, which the event does not show.
             result = "measurements match" if state == "verified" else state

@@ -42,6 +42,8 @@ NODE_DRIFT = AttentionKind(
     title="{id} differs from its desired state",
     group_title="{count} nodes in {domain} have drifted",
     group_next_step="get drift domains/{domain}",
+    # The records prove only a time by which the drift had started, and further edits or reports can advance that time.
+    has_start_time=False,
 )
 
 
@@ -56,8 +58,9 @@ def _drifting_members(fleet: NodeBatch) -> Iterator[GroupMembers]:
     No recheck is scheduled, because the read model already tracks expiring waivers and date limits.
     """
     override_time_ms = np.where(fleet.column("drifts_from_own"), fleet.column("desired_ms"), NEVER)
-    applied_ms = np.minimum(fleet.column("report_ms"), fleet.column("applied_ms"))
-    since_ms = np.maximum.reduce([fleet.column("drift_policies_ms"), override_time_ms, applied_ms])
+    change_ms, report_ms = fleet.column("change_ms"), fleet.column("report_ms")
+    change_ms = np.where(change_ms == NEVER, report_ms, np.minimum(change_ms, report_ms))
+    since_ms = np.maximum.reduce([fleet.column("drift_policies_ms"), override_time_ms, change_ms])
     # The columns do not show which of the drifted fields a step is changing.
     is_updating = fleet.where(lambda steps: _find_policy_step(Assignment.FromString(steps)) is not None, "steps")
     since_ms[is_updating] = NEVER
@@ -106,21 +109,16 @@ def _find_policy_step(assignment: Assignment) -> Step | None:
 
 
 def _drift_since_ms(node: CheckedNode) -> int:
-    """Estimates when a node's drift started, in milliseconds since the epoch.
-
-    The estimate is the latest of three times: when the relevant desired state was written, when the node last applied a
-    change, and when a reported date crossed its limit. Unlike the report time, these are stable across reports.
-    """
+    """Returns the earliest time at which the records prove a node's drift, in milliseconds since the epoch."""
     onset, report_ms = find_drift_onset(node.drift), node.report_ms or 0
-    applied_ms = optional_ms(node.report, "last_applied_time")
     times_ms = (
         onset.policies_ms,
         node.written_ms(DESIRED_STATE) if onset.is_per_node else None,
         *(get_step_times_ms(node.drift.node.record) if onset.is_per_node else ()),
-        # The node's clock may be wrong, so cap this at the time the report took effect.
-        None if applied_ms is None else min(report_ms, applied_ms),
+        # The clock of the node's controller may be wrong, so cap this at the time the report took effect.
+        min(report_ms, optional_ms(node.report, "change_time") or report_ms),
     )
-    return max((time_ms for time_ms in times_ms if time_ms is not None), default=report_ms)
+    return max(time_ms for time_ms in times_ms if time_ms is not None)
 
 
 def _format_field(drift: DriftObject) -> str:

@@ -32,7 +32,8 @@ def format_changes(resource: Any) -> str:
     if not resource.air_gap.HasField("changes"):
         return "unknown"
     changes = resource.air_gap.changes
-    return f"{changes.waiting_count} waiting, {changes.exported_count} exported"
+    waiting = changes.waiting_count or ("automatic events" if changes.automatic_events_waiting else 0)
+    return f"{waiting} waiting, {changes.exported_count} exported"
 
 
 def _describe_last_sync(air_gap: connectivity_pb2.AirGap) -> str:
@@ -49,6 +50,9 @@ def _describe_changes(air_gap: connectivity_pb2.AirGap) -> str:
     if not air_gap.HasField("changes"):
         return f"Waiting changes are unknown here; ask the leader of {air_gap.exporter}"
     changes = air_gap.changes
-    waiting = format_count(changes.waiting_count, "change") if changes.waiting_count else "No changes"
+    if changes.waiting_count:
+        waiting = format_count(changes.waiting_count, "change")
+    else:
+        waiting = "Reports or other automatic events" if changes.automatic_events_waiting else "No changes"
     exported = f", {changes.exported_count} exported and not yet confirmed"
     return f"{waiting} waiting{exported if changes.exported_count else ''}"

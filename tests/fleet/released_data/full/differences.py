@@ -82,6 +82,7 @@ def _align(call: str, recorded: Any, current: Any) -> tuple[Any, Any]:
 
     - A controller that cannot merge by field has a new `version-skew` item.
     - A conflict that affects a node or a protection is now `HIGH`, which also moves its item up.
+    - Drift is now dated from the node's report instead of a policy's write, which also moves its item.
     """
     if not (call.startswith("ListAttentionItems") and recorded and current):
         return recorded, current
@@ -89,11 +90,14 @@ def _align(call: str, recorded: Any, current: Any) -> tuple[Any, Any]:
     items = [item for item in current.get("items", ()) if "keeps concurrent edits from merging" not in item["cause"]]
     current["total_size"] -= len(current.get("items", ())) - len(items)
     raised = {item["name"] for item in items if (item["kind"], item["severity"]) == _HIGH_CONFLICT}
+    redated = {item["name"] for item in items if item["kind"] == "ATTENTION_KIND_NODE_DRIFT"}
     for answer, listed in ((recorded, recorded.get("items", ())), (current, items)):
-        answer["items"] = sorted(listed, key=lambda item: item["name"] if item["name"] in raised else "")
+        answer["items"] = sorted(listed, key=lambda item: item["name"] if item["name"] in raised | redated else "")
         for item in listed:
             if item["name"] in raised:
                 del item["severity"], item["score_parts"]["severity"]
+            if item["name"] in redated:
+                del item["since"]
     return recorded, current
 
 

@@ -113,7 +113,7 @@ class ReportingFleet(RandomFleet):
     def _report(self) -> tuple[Aspect, Any]:
         aspect, report = super()._report()
         if self.rng.random() < 0.5:
-            report.last_applied_time.CopyFrom(self._time())
+            report.change_time.CopyFrom(self._time())
         if report.components and self.rng.random() < 0.4:
             state = self.rng.choice(node_pb2.UpdateState.values())
             report.components[0].updates.add(state=state, update_time=self._time())

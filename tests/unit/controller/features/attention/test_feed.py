@@ -175,11 +175,10 @@ async def test_policy_change_rechecks_unmodified_nodes(root: Controller) -> None
         request = policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="p1", spec=spec)
         await root.stub.CreatePolicy(request)
         await until(lambda: len(kinds_of(feed)) == 2)
-        first = {item.since_ms for item in feed.queue.items()}
-        spec.components["app"].target_version = "3.0.0"
+        spec.components["app"].configuration["port"] = 1
         name = f"domains/{ROOT}/policies/p1"
         await root.stub.UpdatePolicy(policy_pb2.UpdatePolicyRequest(policy=policy_pb2.Policy(name=name, spec=spec)))
-        await until(lambda: all(item.since_ms not in first for item in feed.queue.items()))
+        await until(lambda: all("configuration.port" in item.message for item in feed.queue.items()))
         await root.stub.DeletePolicy(policy_pb2.DeletePolicyRequest(name=name))
         await until(lambda: kinds_of(feed) == {})
 

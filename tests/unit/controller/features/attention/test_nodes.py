@@ -255,12 +255,12 @@ def test_drift_lists_some_fields_and_counts_the_rest(node: Node) -> None:
 def test_drift_starts_at_the_declaration_regardless_of_later_reports(node: Node) -> None:
     node.desire("2.0.0")
     node.root.now_ms += HOUR_MS
-    node.report(components=running_app("1.0.0"), report_time=timestamp(START_MS))
+    node.report(components=running_app("1.0.0"), change_time=timestamp(START_MS))
     found = node.only(NODE_DRIFT)
     assert (found.since_ms, found.severity) == (START_MS, Severity.HIGH)
     assert "drifted fields: components.app.target_version; drift" in found.message
-    # A later apply time dates the item, but is capped at the report time because the node's clock may be wrong.
-    node.report(components=running_app("1.0.0"), last_applied_time=timestamp(START_MS + HOUR_MS * 9))
+    # A later change dates the item, but is capped at the report time because the controller's clock may be wrong.
+    node.report(components=running_app("1.0.0"), change_time=timestamp(START_MS + HOUR_MS * 9))
     assert node.only(NODE_DRIFT).since_ms == START_MS + HOUR_MS
 
 
@@ -287,7 +287,10 @@ def test_drift_start_time_ignores_unrelated_declarations(node: Node) -> None:
     assert first == node.root.now_ms
     assert declare("overridden", components=app("3.0.0")) == first
     assert declare("of-others", components=app("4.0.0"), tags=["other"], priority=9) == first
+    assert declare("deciding", components=app("2.0.0") | {"other": {}}, priority=1) == first
+    node.report(components=running_app("1.0.0"), change_time=timestamp(START_MS))
     assert declare("deciding", components=app("2.1.0"), priority=1) == node.root.now_ms
+    assert declare("overridden", components=app("3.0.0"), priority=2) == node.root.now_ms
 
 
 def test_earliest_expiring_waiver_that_still_covers_drift_is_reported(node: Node) -> None:

@@ -121,8 +121,8 @@ def test_condition_without_a_recorded_start_keeps_its_first_seen_time() -> None:
     put(queue, condition(1, 10, NODE_UNHEALTHY))
     put(queue, condition(1, 900, NODE_UNHEALTHY))
     assert [item.since_ms for item in queue.items()] == [10]
-    put(queue, condition(2, 10), condition(2, 900))
-    assert [i.since_ms for i in queue.items() if i.kind is NODE_DRIFT] == [900]
+    put(queue, condition(2, 10, NODE_DISCONNECTED), condition(2, 900, NODE_DISCONNECTED))
+    assert [i.since_ms for i in queue.items() if i.kind is NODE_DISCONNECTED] == [900]
 
 
 def test_item_moves_with_its_node() -> None:
@@ -174,10 +174,10 @@ def test_items_depend_only_on_the_latest_conditions_from_each_source(
     rebuilt.refresh()
 
     def dated(queue: AttentionQueue) -> list[QueueItem]:
-        return [item for item in sorted_items(queue) if item.kind is not NODE_UNHEALTHY]
+        return [item for item in sorted_items(queue) if item.kind.has_start_time]
 
     assert dated(live) == dated(rebuilt)
-    undated = [NODE_UNHEALTHY]
+    undated = [NODE_UNHEALTHY, NODE_DRIFT]
     assert [(i.id, i.nodes) for i in sorted_items(live) if i.kind in undated] == [
         (i.id, i.nodes) for i in sorted_items(rebuilt) if i.kind in undated
     ]
