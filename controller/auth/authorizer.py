@@ -9,16 +9,9 @@ from typing import Any
 
 from controller.auth.bindings import ROLE_BINDING, Grant, Grants, Principal, read_bindings
 from controller.auth.caller import Caller
-from controller.auth.methods import METHODS, OPEN_SERVICES
+from controller.auth.methods import METHODS, OPEN_SERVICES, is_unscoped_list
 from controller.auth.roles import Role
-from controller.auth.scope import (
-    UNKNOWN_DOMAIN,
-    ScopeRule,
-    affected_domains,
-    explicit_domains,
-    find_listed_node_domain,
-    find_root_domain,
-)
+from controller.auth.scope import UNKNOWN_DOMAIN, ScopeRule, affected_domains, explicit_domains, find_root_domain
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.state_view import forwarded_from
 from federation.events.aspects import AUTHORITY, EXISTENCE, GENESIS, RETIREMENT
@@ -74,8 +67,8 @@ class Authorizer:
     def authorize(self, method: str, request: Any, caller: Caller) -> None:
         """Raises `AccessDenied` unless the caller may make the request.
 
-        A list request is modified in place to cover only the domains that the caller may read. Callers without a
-        certificate may open machine-only streams, whose handlers verify the identity themselves.
+        A list request without a domain needs the role in any domain, and its handler covers `find_listed_subtrees`.
+        Callers without a certificate may open machine-only streams, whose handlers verify the identity themselves.
         """
         if not self.enforced or method.startswith(OPEN_SERVICES):
             return
@@ -99,8 +92,8 @@ class Authorizer:
         principal = self.resolve_principal(caller)
         forwarding_domain = forwarded_from(self._state, caller.via)
         domains = affected_domains(rule.scope, request, self._state, self._own_domain, forwarding_domain)
-        if not domains and rule.scope is ScopeRule.LISTED:
-            self._limit_to_visible(method, request, principal, rule.role)
+        if is_unscoped_list(method, request):
+            self._authorize_unscoped_list(method, request, caller, rule.role)
             return
         if rule.scope is ScopeRule.PARTIAL and any(self._has_role(principal, rule.role, domain) for domain in domains):
             return
@@ -118,6 +111,16 @@ class Authorizer:
             return [domain]
         roots = self.grants().subtrees_with_role(self.resolve_principal(caller), role)
         return [root for root in roots if self._state.authority.is_within(root, domain)]
+
+    def find_listed_subtrees(self, method: str, caller: Caller) -> list[str] | None:
+        """Returns the sorted roots of the subtrees that a list request without a domain covers for the caller.
+
+        Returns None if the caller has the method's role in the whole federation.
+        """
+        if not self.enforced:
+            return None
+        roots = self.grants().subtrees_with_role(self.resolve_principal(caller), METHODS[method].role)
+        return None if find_root_domain(self._state, self._own_domain) in roots else roots
 
     def select_subtree(self, role: Role, method: str, caller: Caller, domain: str) -> str:
         """Returns the only result of `find_subtrees`. Raises `AccessDenied` if there is none, or more than one."""
@@ -291,24 +294,16 @@ class Authorizer:
             self._grants = Grants([*admin_grants, *read_bindings(self._state)], self._state.authority, root)
         return self._grants
 
-    def _limit_to_visible(self, method: str, request: Any, principal: Principal, role: Role) -> None:
-        """Restricts a list request for all domains to the domains that the caller may read."""
-        if denial := self.find_denial(method, role, principal, (), ()):
+    def _authorize_unscoped_list(self, method: str, request: Any, caller: Caller, role: Role) -> None:
+        """Requires `role` in any domain. A request that covers a single subtree becomes the request for that subtree.
+
+        Tokens are bound to the request, so both forms then share their tokens, also with replicas of release 0.1.0.
+        """
+        if denial := self.find_denial(method, role, self.resolve_principal(caller), (), ()):
             raise denial
-        visible_roots = self.grants().subtrees_with_role(principal, role)
-        root = find_root_domain(self._state, self._own_domain)
-        if root in visible_roots:
-            return
-        if node_domain := find_listed_node_domain(request, self._state):
-            is_within = self._state.authority.is_within
-            visible_roots = [domain for domain in visible_roots if is_within(node_domain, domain)] or visible_roots
-        if len(visible_roots) > 1 or "include_subtree" not in request.DESCRIPTOR.fields_by_name:
-            message = (
-                f"{principal.principal} is not allowed to list across all domains; specify one of "
-                f"these domains: {_join_truncated(visible_roots)}"
-            )
-            raise _access_denied(method, principal.principal, message, role)
-        request.domain, request.include_subtree = visible_roots[0], True
+        match self.find_listed_subtrees(method, caller):
+            case [root] if "include_subtree" in request.DESCRIPTOR.fields_by_name:
+                request.domain, request.include_subtree = root, True
 
     def _format_roles(self, principal: Principal) -> str:
         grants = sorted({f"{grant.role.label} in {grant.domain}" for grant in self.grants().for_principal(principal)})

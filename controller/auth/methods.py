@@ -104,6 +104,12 @@ def method_for_request(request: Message) -> str:
     return _full_method_name(_METHODS_BY_REQUEST_TYPE[request.DESCRIPTOR.full_name])
 
 
+def is_unscoped_list(method: str, request: Any) -> bool:
+    """Returns whether a request lists or watches all domains in which its caller has the method's role."""
+    rule = METHODS.get(method)
+    return rule is not None and rule.scope is ScopeRule.LISTED and not request.domain
+
+
 def create_response(request: Message, **fields: Any) -> Any:
     """Creates a response message of the type that corresponds to `request`."""
     method = _METHODS_BY_REQUEST_TYPE[request.DESCRIPTOR.full_name]

@@ -23,7 +23,7 @@ from controller.auth.client_identity import (
     uses_tls,
 )
 from controller.auth.identities import ClientIdentity, VerifiedIdentity
-from controller.auth.methods import OPEN_SERVICES, PRESENT_GRANT, READ_METHODS
+from controller.auth.methods import OPEN_SERVICES, PRESENT_GRANT, READ_METHODS, is_unscoped_list
 from controller.auth.scope import updated_resource
 from controller.errors.exceptions import AccessDenied, JournalClosed, JournalError, ServiceError
 from controller.errors.status import abort, error_to_status
@@ -34,6 +34,7 @@ from controller.pki.restore_proof import is_restore_proof
 from controller.replica.replica import Replica
 from controller.rpc.current_reads import READ_MODE_METADATA, ReadFreshnessChecker, report_index_lag
 from controller.rpc.request_fields import check_times, reject_unknown_fields
+from controller.rpc.watches import SUBTREES_CHANGED, build_token_expired_error
 from controller.scheduling.time_slices import RPC_COUNTER
 from controller.scheduling.token_bucket import TokenBucket
 from controller.telemetry.calls import CallTelemetry
@@ -339,13 +340,27 @@ class PermissionCheck:
         self._method = method
         self._request = request
         self._context = context
+        # The authorizer can add a domain to the request later.
+        self._is_unscoped = is_unscoped_list(method, request)
         self._version = -1
+        #: The subtrees to which the caller's roles limited a list request without a domain when the RPC started.
+        self._subtrees: list[str] | None = None
 
     def enforce(self) -> None:
-        """Authorizes the RPC, unless permissions are unchanged since the last check. Raises `AccessDenied`."""
+        """Authorizes the RPC, unless permissions are unchanged since the last check.
+
+        Raises `AccessDenied`, or `ServiceError` if a stream no longer covers the subtrees that its caller may list.
+        """
         if self._authorizer is None or self._version == self._authorizer.version:
             return
-        self._authorizer.authorize(self._method, self._request, get_caller(self._context))
+        caller = get_caller(self._context)
+        if self._is_unscoped:
+            subtrees = self._authorizer.find_listed_subtrees(self._method, caller)
+            has_started, has_lost_all = self._version >= 0, subtrees == []
+            if has_started and subtrees != self._subtrees and not has_lost_all:
+                raise build_token_expired_error(SUBTREES_CHANGED)
+            self._subtrees = subtrees
+        self._authorizer.authorize(self._method, self._request, caller)
         self._version = self._authorizer.version
 
     def can_read(self, domain: str) -> bool:

@@ -264,7 +264,7 @@ class _ResourceView[M: Message]:
         self._methods, self._caller = methods, caller
         self._state = replica.state
         is_resumed = bool(getattr(request, "resume_token", ""))
-        self._scope = DomainScope(replica, request, include_deleted=is_resumed)
+        self._scope = DomainScope(replica, request, caller, include_deleted=is_resumed)
         self._request = request
 
     def items(self) -> Sequence[str]:

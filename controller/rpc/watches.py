@@ -55,6 +55,9 @@ MAX_POLL_INTERVAL_S = 10.0
 #: Number of items to examine before yielding to the event loop. A node takes about half a millisecond.
 ITEMS_PER_SLICE = 32
 
+#: Why a watch without a domain must restart after its caller has gained or lost a role.
+SUBTREES_CHANGED = "the domains in which you have a role have changed"
+
 
 @dataclass(frozen=True, slots=True)
 class WatchEvent[R]:

@@ -177,7 +177,7 @@ class DataAgeReporter:
         return [*(self._client.call(request).domain for request in requests), *domains]
 
     def _list_visible(self) -> Sequence[domain_pb2.Domain]:
-        # A request without a domain is denied, and audited, if the user has roles in separate subtrees.
+        # Release 0.1.0 denies, and audits, a request without a domain if the user has roles in separate subtrees.
         return [domain for top in self._fetch_site().visible_domains for domain in self._list_subtree(top)]
 
     def _fetch_site(self) -> GetSiteResponse:

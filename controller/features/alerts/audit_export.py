@@ -129,7 +129,7 @@ class AuditExport:
     async def _follow(self, request: audit_pb2.WatchAuditEntriesRequest, record: DurableRecord) -> None:
         """Delivers the entries of one watch, and saves the resume token in `request` and `record`."""
         caller = Caller(f"controller:{self._replica.config.controller.id}", "")
-        watch = self._audit.watch_audit_entries(request, caller)
+        watch = self._audit.follow(request, caller, is_always_visible)
         async with aclosing(_batch_responses(watch)) as batches:
             async for batch in batches:
                 request.resume_token = batch[-1].resume_token

@@ -50,7 +50,7 @@ class AttentionService(ServicePart):
     ) -> attention_pb2.ListAttentionItemsResponse:
         """Returns a page of current or historical attention items, highest score first."""
         page = parse_page(request)
-        item_filter = ItemFilter(self._replica, request)
+        item_filter = ItemFilter(self._replica, request, caller)
         # Scores grow with age, so score all pages at the time of the first page to keep the order stable.
         now_ms, last_sort_key = _parse_cursor(page)
         reader, is_historical = self._reader, request.HasField("as_of_time")
@@ -93,7 +93,7 @@ class AttentionService(ServicePart):
         self, request: attention_pb2.WatchAttentionItemsRequest, caller: Caller
     ) -> AsyncIterator[attention_pb2.WatchAttentionItemsResponse]:
         """Streams the current attention items, followed by changes to them."""
-        async for event in ItemWatch(self._replica, self._feed, request, self._boot_id).events():
+        async for event in ItemWatch(self._replica, self._feed, request, caller, self._boot_id).events():
             yield to_watch_response(event, attention_pb2.WatchAttentionItemsResponse)
 
     async def mark_attention_item(
@@ -197,11 +197,16 @@ class ItemWatch:
     """
 
     def __init__(
-        self, replica: Replica, feed: AttentionFeed, request: attention_pb2.WatchAttentionItemsRequest, boot_id: bytes
+        self,
+        replica: Replica,
+        feed: AttentionFeed,
+        request: attention_pb2.WatchAttentionItemsRequest,
+        caller: Caller,
+        boot_id: bytes,
     ) -> None:
         self._feed = feed
         self._reader = _create_live_reader(replica, feed)
-        self._filter = ItemFilter(replica, request)
+        self._filter = ItemFilter(replica, request, caller)
         self._resume_token = request.resume_token
         self._query = query_digest(request, scope=boot_id)
         #: The last revision and matching node count sent to the client, by item ID.

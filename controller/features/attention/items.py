@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import attrgetter
 from typing import Any, NamedTuple
 
+from controller.auth.caller import Caller
 from controller.features.attention.catalogue import KINDS
 from controller.features.attention.conditions import read_mark
 from controller.features.attention.marks import MarkState, applies_to, get_mark_state
@@ -57,9 +58,9 @@ class ItemFilter:
     The constructor raises `InvalidWrite` or `NotFound` if a filter is invalid.
     """
 
-    def __init__(self, replica: Replica, request: Any) -> None:
+    def __init__(self, replica: Replica, request: Any, caller: Caller) -> None:
         self._replica, self._request = replica, request
-        self._scope = DomainScope(replica, request)
+        self._scope = DomainScope(replica, request, caller)
         self.domains, self.covers = self._scope.domains, self._scope.covers
         for name, valid_values in (("kinds", KINDS), ("states", MarkState)):
             if not set(getattr(request, name)) <= {int(value) for value in valid_values}:

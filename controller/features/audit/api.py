@@ -62,7 +62,7 @@ class AuditService(ServicePart):
 
         Raises `NotFound` on the last page if the resource filter matched neither a resource nor an entry.
         """
-        is_domain_in_scope = domain_filter(self._replica, request)
+        is_domain_in_scope = domain_filter(self._replica, request, caller)
         page = parse_page(request)
         reader = AuditReader(self._replica, is_domain_in_scope)
         response = audit_pb2.ListAuditEntriesResponse()
@@ -98,11 +98,16 @@ class AuditService(ServicePart):
         query.require_known_name()
         return response
 
-    async def watch_audit_entries(
+    def watch_audit_entries(
         self, request: audit_pb2.WatchAuditEntriesRequest, caller: Caller
     ) -> AsyncGenerator[audit_pb2.WatchAuditEntriesResponse]:
+        """Streams the audit entries of the requested domains. See `follow`."""
+        return self.follow(request, caller, domain_filter(self._replica, request, caller))
+
+    async def follow(
+        self, request: audit_pb2.WatchAuditEntriesRequest, caller: Caller, is_domain_in_scope: Callable[[str], bool]
+    ) -> AsyncGenerator[audit_pb2.WatchAuditEntriesResponse]:
         """Streams audit entries and periodic bookmarks until the stream reaches its maximum age."""
-        is_domain_in_scope = domain_filter(self._replica, request)
         replica = self._replica
         query = AuditQuery(self._state, request, replica.authorizer.build_visibility_predicate(caller))
         query.require_known_name()
@@ -138,7 +143,7 @@ class AuditService(ServicePart):
                 f"too many concurrent audit verifications (limit {MAX_VERIFICATIONS}); retry later",
                 retry_after_ms=10_000,
             )
-        is_domain_in_scope = domain_filter(self._replica, request)
+        is_domain_in_scope = domain_filter(self._replica, request, caller)
         self._running_verifications += 1
         try:
             async for response in self._verify(request, is_domain_in_scope):

@@ -90,7 +90,7 @@ class CommandService(ServicePart):
             for domain, command_write in iter_command_records(self._state, command_id)
             if is_visible(domain)
         }
-        nodes_by_domain = existing_targets or await self._resolve_targets(request.targets)
+        nodes_by_domain = existing_targets or await self._resolve_targets(request.targets, caller)
         held_changes: list[command_pb2.HeldChange] = []
         if request.action.apply_desired_state.lift_hold and not existing_targets:
             backlog_changes = await self._describe_backlog_lifts(nodes_by_domain)
@@ -178,13 +178,13 @@ class CommandService(ServicePart):
             expire_ms = record.expire_time.ToMilliseconds()
             command.waits.extend(forecaster.predict_waits(domain, pending_nodes, expire_ms))
 
-    async def _resolve_targets(self, targets: command_pb2.Targets) -> dict[str, tuple[str, ...]]:
+    async def _resolve_targets(self, targets: command_pb2.Targets, caller: Caller) -> dict[str, tuple[str, ...]]:
         """Returns the target node IDs, grouped by domain. Propagates errors from `resolve_targets`."""
         if targets.filter:
             if targets.nodes:
                 raise InvalidField("targets.filter", "cannot be combined with a list of nodes")
             scope = command_pb2.Targets(domain=self._own_domain, include_subtree=True)
-            domains = DomainScope(self._replica, targets if targets.domain else scope).domains()
+            domains = DomainScope(self._replica, targets if targets.domain else scope, caller).domains()
             node_ids = find_matching_nodes(await self._take_snapshot(domains), domains, targets.filter)
             if not node_ids and self._replica.nodes.freshness().pending:
                 raise NotFound(
@@ -252,7 +252,7 @@ class CommandService(ServicePart):
         self, request: command_pb2.ListCommandsRequest, caller: Caller
     ) -> command_pb2.ListCommandsResponse:
         """Returns a page of commands, newest first."""
-        in_scope = domain_filter(self._replica, request)
+        in_scope = domain_filter(self._replica, request, caller)
         is_visible = self._replica.authorizer.build_visibility_predicate(caller)
         commands, after = self._state.table.commands, parse_page(request).after
         if request.job:

@@ -49,7 +49,7 @@ class ConflictService(ServicePart):
         self, request: conflict_pb2.ListConflictsRequest, caller: Caller
     ) -> conflict_pb2.ListConflictsResponse:
         """Returns a page of recorded conflicts, newest first. Supports point-in-time queries with `as_of_time`."""
-        is_domain_in_scope = _build_conflict_domain_filter(self._replica, request)
+        is_domain_in_scope = _build_conflict_domain_filter(self._replica, request, caller)
         state_view: StateView = self._state
         if request.HasField("as_of_time"):
             state_view = await read_past_conflicts(self._replica, is_domain_in_scope, parse_as_of_time_ms(request))
@@ -89,7 +89,7 @@ class ConflictService(ServicePart):
         self, request: conflict_pb2.WatchConflictsRequest, caller: Caller
     ) -> AsyncIterator[conflict_pb2.WatchConflictsResponse]:
         """Streams the open conflicts, followed by changes. A resumed watch starts with the changes since its token."""
-        is_domain_in_scope = _build_conflict_domain_filter(self._replica, request)
+        is_domain_in_scope = _build_conflict_domain_filter(self._replica, request, caller)
         replica = self._replica
         # A client that resumes may have missed a resolution.
         include_resolved = request.include_resolved or bool(request.resume_token)
@@ -232,12 +232,12 @@ class ConflictService(ServicePart):
         return conflict_id, entry[0]
 
 
-def _build_conflict_domain_filter(replica: Replica, request: Any) -> Callable[[str], bool]:
+def _build_conflict_domain_filter(replica: Replica, request: Any, caller: Caller) -> Callable[[str], bool]:
     """Returns a predicate for the domains in a request's scope.
 
     Retired domains are excluded unless requested, because their conflicts cannot be resolved.
     """
-    is_domain_in_scope, retired_domains = domain_filter(replica, request), replica.state.authority.retired
+    is_domain_in_scope, retired_domains = domain_filter(replica, request, caller), replica.state.authority.retired
     requested_domains = {request.domain, *retired_since(replica.state, request)}
     return lambda domain: is_domain_in_scope(domain) and (domain not in retired_domains or domain in requested_domains)
 

@@ -47,7 +47,7 @@ from controller.replica.writes import WriteContext
 from controller.rpc.history import compute_past_freshness, parse_as_of_time_ms, read_past_domains
 from controller.rpc.missed_writes import MissedWrites
 from controller.rpc.paging import PAGING_FIELDS, paginate, paginate_in_slices
-from controller.rpc.scopes import is_historical_request, retired_since
+from controller.rpc.scopes import domain_filter, is_historical_request, retired_since
 from controller.rpc.services import ServicePart
 from controller.rpc.watches import Watch, to_watch_response
 from controller.scheduling.sliced_scan import iter_in_slices
@@ -141,16 +141,23 @@ class DomainView:
     Changes are reported only when `refresh` is called, which rate-limits updates for domains that change constantly.
     """
 
-    def __init__(self, state: FederationState, request: Any, read: Callable[[], Awaitable[DomainReader]]) -> None:
+    def __init__(
+        self,
+        state: FederationState,
+        request: Any,
+        is_in_scope: Callable[[str], bool],
+        read: Callable[[], Awaitable[DomainReader]],
+    ) -> None:
         self._state = state
         self._request = request
+        self._is_in_scope = is_in_scope
         self._read = read
         #: The derived status last sent for each domain. An empty tuple forces the domain to be sent again.
         self._last_sent: dict[str, tuple[object, ...]] = {}
 
     def items(self) -> list[str]:
         """Returns all domains in scope, including deleted ones, parents first."""
-        domains = find_domains_in_scope(self._state, self._request)
+        domains = find_domains_in_scope(self._state, self._request, self._is_in_scope)
         self._last_sent = dict.fromkeys(domains, ())
         return domains
 
@@ -161,7 +168,7 @@ class DomainView:
                 is_inherited = key.aspect in (AUTHORITY, DOMAIN_SPEC)
                 subtree = self._state.authority.list_subtree(key.domain) if is_inherited else []
                 for domain in subtree or [key.domain]:
-                    if is_in_scope(self._state, self._request, domain):
+                    if self._is_in_scope(domain):
                         self._last_sent[domain] = ()
         return ()
 
@@ -184,7 +191,7 @@ class DomainView:
         return self._reader.read(item)
 
 
-def find_domains_in_scope(state: FederationState, request: Any) -> list[str]:
+def find_domains_in_scope(state: FederationState, request: Any, is_in_scope: Callable[[str], bool]) -> list[str]:
     """Returns the domains in a request's scope, including deleted ones, parents first.
 
     Raises `InvalidWrite` or `NotFound` if the requested domain is invalid or unknown.
@@ -195,20 +202,23 @@ def find_domains_in_scope(state: FederationState, request: Any) -> list[str]:
     if request.domain and request.domain not in retired_domains:
         check_domain(state, check_id(request.domain, "domain"))
     candidates = retired_domains if retired_only else [*table.records, *retired_domains]
-    domains = (domain for domain in candidates if is_in_scope(state, request, domain))
-    return sorted(domains, key=lambda domain: tree_sort_key(state, domain))
+    return sorted(filter(is_in_scope, candidates), key=lambda domain: tree_sort_key(state, domain))
 
 
-def is_in_scope(state: FederationState, request: Any, domain: str) -> bool:
-    """Returns whether a domain is in a request's scope.
+def _build_scope_filter(replica: Replica, request: Any, caller: Caller) -> Callable[[str], bool]:
+    """Returns a predicate for the domains in a request's scope.
 
     Without `include_subtree`, the scope is the requested domain and its direct children.
     """
-    root = request.domain
-    if not root or request.include_subtree:
-        return not root or state.authority.is_within(domain, root)
-    record = state.authority.get_record(domain)
-    return root == domain or (record is not None and record.parent == root)
+    covers = domain_filter(replica, request, caller)
+    if not request.domain or request.include_subtree:
+        return covers
+
+    def is_domain_or_child(domain: str) -> bool:
+        record = replica.state.authority.get_record(domain)
+        return covers(domain) or (record is not None and covers(record.parent))
+
+    return is_domain_or_child
 
 
 class DomainMethods(ServicePart):
@@ -256,7 +266,7 @@ class DomainMethods(ServicePart):
         self, request: domain_pb2.ListDomainsRequest, caller: Caller
     ) -> domain_pb2.ListDomainsResponse:
         """Returns a page of domains, by default parents before children. Raises `InvalidField`."""
-        keys_by_domain = self._find_sort_keys(request)
+        keys_by_domain = self._find_sort_keys(request, caller)
         if request.paths_only:
             return _list_paths(self._state, request, keys_by_domain.values())
         known_domains, next_offset = list(keys_by_domain), self._state.next_offset
@@ -283,7 +293,7 @@ class DomainMethods(ServicePart):
             reply.read_model.pending_node_count = lag.pending_node_count
         return reply
 
-    def _find_sort_keys(self, request: domain_pb2.ListDomainsRequest) -> Mapping[str, str]:
+    def _find_sort_keys(self, request: domain_pb2.ListDomainsRequest, caller: Caller) -> Mapping[str, str]:
         """Returns the `tree_sort_key` of each domain that a list request covers, in ascending order."""
         state = self._state
         has_retired = request.retired or is_historical_request(request)
@@ -292,7 +302,7 @@ class DomainMethods(ServicePart):
             return self._replica.nodes.tree.sort_keys(request.domain)
         return {
             domain: tree_sort_key(state, domain)
-            for domain in find_domains_in_scope(state, request)
+            for domain in find_domains_in_scope(state, request, _build_scope_filter(self._replica, request, caller))
             if is_known_domain(state, domain) or domain in state.authority.retired
         }
 
@@ -301,17 +311,17 @@ class DomainMethods(ServicePart):
     ) -> AsyncIterator[domain_pb2.WatchDomainsResponse]:
         """Yields all domains, then every change."""
         replica, state = self._replica, self._state
-        read_model = reads_pb2.ReadModelFreshness()
+        is_in_scope, read_model = _build_scope_filter(replica, request, caller), reads_pb2.ReadModelFreshness()
 
         async def read() -> DomainReader:
-            domains = [domain for domain in state.authority.records if is_in_scope(state, request, domain)]
+            domains = list(filter(is_in_scope, state.authority.records))
             read_model.next_offset = state.next_offset
             with track_index_lag() as lag:
                 reader = await self.create_reader(request, domains, caller)
             read_model.pending_node_count = lag.pending_node_count
             return reader
 
-        view = DomainView(state, request, read)
+        view = DomainView(state, request, is_in_scope, read)
         await view.refresh()
         watch = Watch(replica, view, request, view.refresh)
         async for event in watch.events(request.resume_token):

@@ -338,7 +338,7 @@ class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
     ) -> enrollment_pb2.ListEnrollmentsResponse:
         """Returns a page of enrollments, ordered by name. Evicted enrollments stay evicted."""
         page, found = parse_page(request), dict[str, enrollment_pb2.Enrollment]()
-        for domain_names in self._iter_names_by_domain(request):
+        for domain_names in self._iter_names_by_domain(request, caller):
             sorted_names = await sort_in_slices(domain_names, page.after)
             async with contextlib.aclosing(iter_in_slices(sorted_names)) as names:
                 async for name in names:
@@ -350,9 +350,11 @@ class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
                         return paginate(request, found, found.get)
         return paginate(request, found, found.get)
 
-    def _iter_names_by_domain(self, request: enrollment_pb2.ListEnrollmentsRequest) -> Iterator[Iterable[str]]:
+    def _iter_names_by_domain(
+        self, request: enrollment_pb2.ListEnrollmentsRequest, caller: Caller
+    ) -> Iterator[Iterable[str]]:
         """Yields the unsorted enrollment names of each domain that a page may cover, in the order of the list."""
-        scope, after = DomainScope(self._replica, request), parse_page(request).after
+        scope, after = DomainScope(self._replica, request, caller), parse_page(request).after
         is_pending_only = set(request.stages) == {enrollment_pb2.ENROLLMENT_STAGE_PENDING}
         undecided = self._get_index().list_undecided() if is_pending_only else None
         domains = scope.domains() if undecided is None else undecided.keys() & scope.domains()

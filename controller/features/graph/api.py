@@ -122,7 +122,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         """Returns a subtree's graph with similar nodes grouped, optionally as of an earlier time."""
         check_outline(request)
         request.domain = request.domain or self._replica.config.controller.domain
-        domains = DomainScope(self._replica, request).domains()
+        domains = DomainScope(self._replica, request, caller).domains()
         if request.HasField("outline"):
             reply = await self._build_outline(request, domains, caller)
         else:

@@ -30,7 +30,10 @@ class NodeCounting(ServicePart):
 
         Raises `InvalidField` if `max_groups` is negative, or the waits of the nodes cannot be found.
         """
-        replica, selector = self._replica, NodeSelector(self._replica, request, has_waits=can_find_waits(request))
+        replica, selector = (
+            self._replica,
+            NodeSelector(self._replica, request, caller, has_waits=can_find_waits(request)),
+        )
         grouping = Grouping(request.group_by)
         if grouping.reads_waits and not can_find_waits(request):
             raise InvalidField("group_by", f"is invalid: {WAITING_UNSUPPORTED}")

@@ -152,7 +152,7 @@ class FleetEvents(ServicePart):
         """Returns a page of events. Raises `InvalidField`, `NotFound`, or `ServiceError` if the query exceeds
         a limit.
         """
-        page, selector = parse_page(request), NodeSelector(self._replica, request)
+        page, selector = parse_page(request), NodeSelector(self._replica, request, caller)
         start_ms, last_ms = request.start_time.ToMilliseconds(), wall_clock_ms()
         if request.HasField("end_time"):
             if request.end_time.ToMilliseconds() < start_ms:

@@ -150,7 +150,7 @@ class NodeReads(ServicePart):
         replica = self._replica
         # The console of release 0.1.0 looks up any search term as an ID.
         is_search = caller.is_first_release_cli and request.page_size == 1
-        query = NodeQuery(replica, request, has_waits=can_find_waits(request), checks_values=not is_search)
+        query = NodeQuery(replica, request, caller, has_waits=can_find_waits(request), checks_values=not is_search)
         page = _NodePage(query, request)
         is_visible = replica.authorizer.build_visibility_predicate(caller)
         if request.include_members:
@@ -181,7 +181,7 @@ class NodeReads(ServicePart):
         self, request: node_pb2.WatchNodesRequest, caller: Caller
     ) -> AsyncIterator[node_pb2.WatchNodesResponse]:
         """Yields the nodes that match, then every change."""
-        replica, query = self._replica, NodeQuery(self._replica, request)
+        replica, query = self._replica, NodeQuery(self._replica, request, caller)
         await replica.nodes.catch_up()
         reachability = WatchedReachability(query.domains(), get_current_freshness(replica))
         view = _NodeView(replica, query, reachability, self._aged_nodes, resumes=bool(request.resume_token))
@@ -320,8 +320,10 @@ class NodeSelector:
     `has_waits` is as in `compile_filter`. If `checks_values` is false, the filter may have values that cannot match.
     """
 
-    def __init__(self, replica: Replica, request: Any, *, has_waits: bool = False, checks_values: bool = True) -> None:
-        self._scope = DomainScope(replica, request)
+    def __init__(
+        self, replica: Replica, request: Any, caller: Caller, *, has_waits: bool = False, checks_values: bool = True
+    ) -> None:
+        self._scope = DomainScope(replica, request, caller)
         self.covers_domain = self._scope.covers
         self.hides_domain = self._scope.hides
         #: Cluster members to include even though they are in other domains.
@@ -359,8 +361,10 @@ class NodeSelector:
 class NodeQuery(NodeSelector):
     """The node selection and read mask of a list or watch request."""
 
-    def __init__(self, replica: Replica, request: Any, *, has_waits: bool = False, checks_values: bool = True) -> None:
-        super().__init__(replica, request, has_waits=has_waits, checks_values=checks_values)
+    def __init__(
+        self, replica: Replica, request: Any, caller: Caller, *, has_waits: bool = False, checks_values: bool = True
+    ) -> None:
+        super().__init__(replica, request, caller, has_waits=has_waits, checks_values=checks_values)
         check_mask(request.read_mask, node_pb2.Node, "read_mask")
         self.includes_drift = _needs_drift(request.read_mask)
 

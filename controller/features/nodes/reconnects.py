@@ -6,11 +6,11 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.auth.caller import Caller
 from controller.fleet.state_view import timestamp
-from controller.fleet.twin.fields import check_domain_filter
 from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.replays import ReplayStatus
 from controller.replica.replica import Replica
 from controller.rpc.paging import paginate
+from controller.rpc.scopes import domain_filter
 from controller.rpc.services import ServicePart
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.limits.values import check_id
@@ -29,15 +29,14 @@ class Reconnects(ServicePart):
     ) -> node_pb2.ListReconnectsResponse:
         """Returns a page of reconnecting nodes."""
         self._replica.require_leader()
-        check_domain_filter(request.domain)
+        in_scope = domain_filter(self._replica, request, caller)
         if request.node:
             check_id(request.node, "node")
-        is_within = self._replica.state.authority.is_within
         replays = {
             replay.node: replay
             for replay in self._link_manager.replays
             if (not request.node or replay.node == request.node)
-            and (not request.domain or is_within(replay.domain, request.domain))
+            and in_scope(replay.domain)
             and not (request.running_only and replay.ended_s is not None)
         }
         deferred_count = self._link_manager.connect_queue.waiting

@@ -207,7 +207,7 @@ class ControllerService(ServicePart):
         self, request: controller_pb2.ListStreamsRequest, caller: Caller
     ) -> controller_pb2.ListStreamsResponse:
         """Returns the received and applied positions of each event stream."""
-        in_scope = domain_filter(self._replica, request)
+        in_scope = domain_filter(self._replica, request, caller)
         state = self._replica.state
         reply = controller_pb2.ListStreamsResponse()
         for stream in sorted(state.streams):

@@ -40,7 +40,7 @@ class UnappliedBatchMethods(ServicePart):
         self, request: controller_pb2.ListUnappliedBatchesRequest, caller: Caller
     ) -> controller_pb2.ListUnappliedBatchesResponse:
         """Returns a page of unapplied batches."""
-        in_scope = domain_filter(self._replica, request)
+        in_scope = domain_filter(self._replica, request, caller)
         batches = {batch.name: batch for batch in find_unapplied_batches(self._state) if in_scope(batch.stream.domain)}
         return paginate(request, sorted(batches), batches.get)
 

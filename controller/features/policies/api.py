@@ -64,7 +64,7 @@ from controller.rpc.inheritance import is_inherited, remove_filters
 from controller.rpc.paging import paginate
 from controller.rpc.request_fields import check_enums, check_selections
 from controller.rpc.resources import ResourceMethods
-from controller.rpc.scopes import DomainScope
+from controller.rpc.scopes import DomainScope, find_roots
 from controller.rpc.watches import build_token_expired_error, to_watch_response
 from controller.scheduling.sliced_scan import iter_in_slices
 from federation.errors import InvalidField, NotFound
@@ -137,7 +137,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         Raises `InvalidWrite` or `NotFound` for an invalid request, and `ServiceError` if the resume token has expired.
         """
         await self._prepare_inheritance(caller, request.domain)
-        scope = DomainScope(self._replica, request, include_deleted=bool(request.resume_token))
+        scope = DomainScope(self._replica, request, caller, include_deleted=bool(request.resume_token))
         token, tagged_digest = split_policy_digest(request.resume_token)
         tagged_names: set[str] = set()
         if tagged_digest:
@@ -215,8 +215,9 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         """Returns a page of policies, and the ancestor domains from which more policies are inherited."""
         await self._prepare_inheritance(caller, request.domain)
         reply = await super().list(request, caller)
-        if request.domain and not request.page_token:
-            ancestors = (self._state.authority.get_path(request.domain) or ())[:-1]
+        if not request.page_token:
+            paths = map(self._state.authority.get_path, find_roots(self._replica, request, caller) or ())
+            ancestors = dict.fromkeys(ancestor for path in paths for ancestor in (path or ())[:-1])
             reply.inherited_from.extend(
                 ancestor for ancestor in ancestors if list_domain_policies(self._state, ancestor)
             )

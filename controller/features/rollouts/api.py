@@ -1,7 +1,7 @@
 """RolloutService: gets, lists and watches the status of rollouts."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from typing import Final
 
 import numpy as np
@@ -32,7 +32,7 @@ from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.missed_writes import MissedWrites
 from controller.rpc.paging import paginate
-from controller.rpc.scopes import DomainScope
+from controller.rpc.scopes import DomainScope, find_roots
 from controller.rpc.services import ServicePart
 from controller.rpc.watches import SharedInputs, Watch, to_watch_response
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -72,10 +72,11 @@ class RolloutMethods(ServicePart):
     ) -> rollout_pb2.ListRolloutsResponse:
         """Returns a page of rollouts. Raises `InvalidWrite` or `NotFound`."""
         state, freshness = self._state, get_current_freshness(self._replica)
-        _default_to_own_site(self._replica, request)
-        domain_rollouts = _owned_rollouts(state, DomainScope(self._replica, request).domains())
+        _default_to_own_site(self._replica, request, caller)
+        scope = DomainScope(self._replica, request, caller)
+        domain_rollouts = _owned_rollouts(state, scope.domains())
         if request.include_shares:
-            domain_rollouts += _inherited_rollouts(state, request.domain)
+            domain_rollouts += _inherited_rollouts(state, scope.roots or ())
         statuses_by_sort_key = {}
         for domain_rollout in domain_rollouts:
             status = _get_status_with_freshness(state, domain_rollout, freshness)
@@ -92,9 +93,9 @@ class RolloutMethods(ServicePart):
     ) -> AsyncIterator[rollout_pb2.WatchRolloutsResponse]:
         """Yields all rollouts, and then every change."""
         replica = self._replica
-        _default_to_own_site(replica, request)
-        scope = DomainScope(replica, request, include_deleted=bool(request.resume_token))
-        view = _RolloutWatchView(self._state, scope, request.domain if request.include_shares else "")
+        _default_to_own_site(replica, request, caller)
+        scope = DomainScope(replica, request, caller, include_deleted=bool(request.resume_token))
+        view = _RolloutWatchView(self._state, scope, (scope.roots or ()) if request.include_shares else ())
         inputs = SharedInputs((*HISTORY_COLLECTIONS, "jobs", EXCEPTIONS), view.find_dependents)
         watch = Watch(replica, view, request, shared_inputs=inputs)
         async for watch_event in watch.events(request.resume_token):
@@ -112,10 +113,10 @@ async def resolve_readable_rollout(
 
 
 def _default_to_own_site(
-    replica: Replica, request: rollout_pb2.ListRolloutsRequest | rollout_pb2.WatchRolloutsRequest
+    replica: Replica, request: rollout_pb2.ListRolloutsRequest | rollout_pb2.WatchRolloutsRequest, caller: Caller
 ) -> None:
     """Limits a request for all rollouts and shares to the air-gapped site that contains this controller, if any."""
-    if request.include_shares and not request.domain:
+    if request.include_shares and find_roots(replica, request, caller) is None:
         root = find_root_domain(replica.state, replica.config.controller.domain)
         if site := find_own_site(replica, root):
             request.domain, request.include_subtree = site, True
@@ -217,9 +218,9 @@ def _owned_rollouts(state: FederationState, domains: Iterable[str]) -> list[Doma
     ]
 
 
-def _inherited_rollouts(state: FederationState, domain: str) -> list[DomainRollout]:
-    """Returns a domain's rollout for every policy and job of its ancestors."""
-    return [domain_rollout for domain_rollout in domain_rollouts_in(state, domain) if not domain_rollout.is_owner]
+def _inherited_rollouts(state: FederationState, domains: Iterable[str]) -> list[DomainRollout]:
+    """Returns each domain's rollout for every policy and job of its ancestors."""
+    return [share for domain in domains for share in domain_rollouts_in(state, domain) if not share.is_owner]
 
 
 def _get_active_first_key(status: rollout_pb2.Rollout) -> str:
@@ -231,15 +232,15 @@ def _get_active_first_key(status: rollout_pb2.Rollout) -> str:
 class _RolloutWatchView:
     """The rollouts that a watch observes, by name. See `controller.rpc.watches.WatchView`."""
 
-    def __init__(self, state: FederationState, scope: DomainScope, share_domain: str) -> None:
+    def __init__(self, state: FederationState, scope: DomainScope, share_domains: Sequence[str]) -> None:
         self._state, self._scope = state, scope
-        #: The domain whose shares are observed too, or an empty string.
-        self._share_domain = share_domain
+        #: The domains whose shares are observed too.
+        self._share_domains = share_domains
         self._known_shares: set[DomainRollout] = set()
 
     def items(self) -> list[str]:
         domain_rollouts = _owned_rollouts(self._state, self._scope.domains())
-        domain_rollouts += _inherited_rollouts(self._state, self._share_domain)
+        domain_rollouts += _inherited_rollouts(self._state, self._share_domains)
         return sorted(
             domain_rollout.share_name
             for domain_rollout in domain_rollouts
@@ -251,8 +252,8 @@ class _RolloutWatchView:
             domain_rollout = parse_record_subject(key.domain, key.subject)
             if domain_rollout is not None and domain_rollout.is_owner and self._scope.covers(domain_rollout.owner):
                 yield domain_rollout.name
-            elif domain_rollout is not None and self._is_on_share_path(domain_rollout.domain):
-                yield from self._name_share(domain_rollout)
+            elif domain_rollout is not None:
+                yield from self._name_shares(domain_rollout)
         yield from self.find_dependents(applied.non_node_keys())
 
     def find_dependents(self, keys: list[Key]) -> Iterator[str]:
@@ -269,7 +270,7 @@ class _RolloutWatchView:
             ):
                 yield domain_rollout.name
             else:
-                yield from self._name_share(domain_rollout)
+                yield from self._name_shares(domain_rollout)
 
     def has_changed(self, item: str, missed: MissedWrites) -> bool:
         domain_rollout = parse_domain_rollout_name(item)
@@ -290,14 +291,14 @@ class _RolloutWatchView:
         status = None if self._scope.hides(run.domain) else build_rollout_status(self._state, run)
         return status is not None and status.complete
 
-    def _name_share(self, domain_rollout: DomainRollout) -> Iterator[str]:
-        """Yields the name of the observed share of a rollout, if there is one."""
-        share = domain_rollout._replace(domain=self._share_domain)
-        if not share.is_owner and self._is_on_share_path(domain_rollout.owner) and self._is_known(share):
-            yield share.share_name
-
-    def _is_on_share_path(self, domain: str) -> bool:
-        return bool(self._share_domain) and self._state.authority.is_within(self._share_domain, domain)
+    def _name_shares(self, domain_rollout: DomainRollout) -> Iterator[str]:
+        """Yields the names of a rollout's observed shares in the subtree of `domain_rollout.domain`."""
+        is_within = self._state.authority.is_within
+        for domain in self._share_domains:
+            share = domain_rollout._replace(domain=domain)
+            is_on_path = is_within(domain, domain_rollout.domain) and is_within(domain, share.owner)
+            if is_on_path and not share.is_owner and self._is_known(share):
+                yield share.share_name
 
     def _is_known(self, share: DomainRollout) -> bool:
         """Returns whether the share has nodes, or had some during this watch. Other names must stay hidden."""

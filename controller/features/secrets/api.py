@@ -73,7 +73,7 @@ class SecretService(ServicePart):
         scan = SecretScan(self._state)
         batches = (
             batch
-            for domain in DomainScope(self._replica, request).domains()
+            for domain in DomainScope(self._replica, request, caller).domains()
             if self._replica.authorizer.allows(Role.VIEWER, caller, domain)
             for batch in scan.iter_batches(domain)
         )

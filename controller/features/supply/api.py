@@ -31,7 +31,7 @@ class SupplyQueries(ServicePart):
     ) -> artifact_pb2.ListUnverifiedNodesResponse:
         """Lists the nodes that have an unverified or unmeasured component."""
         page = parse_page(request)
-        domains = DomainScope(self._replica, request).domains()
+        domains = DomainScope(self._replica, request, caller).domains()
         state_view, freshness, columns, is_selected = await select_nodes(self._replica, request, domains)
         supply_policy = SupplyPolicyEvaluator(state_view, freshness.now_ms)
         findings, finding_indices = _evaluate_rows(columns, supply_policy, is_selected)

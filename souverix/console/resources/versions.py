@@ -15,7 +15,7 @@ async def list_known_versions(client: AsyncClient) -> dict[str, list[str]]:
     """Returns the versions in the artifacts and policies that the user may see, by component."""
     site = await client.call(controller_pb2.GetSiteRequest())
     versions: set[tuple[str, str]] = set()
-    # A list request without a domain is denied if the user has access to several separate subtrees.
+    # Release 0.1.0 denies a list request without a domain if the user has access to several separate subtrees.
     for root in site.visible_domains:
         artifacts, policies = await asyncio.gather(
             client.fetch_all(artifact_pb2.ListArtifactsRequest(domain=root, include_subtree=True), MAX_RESOURCES),

@@ -73,7 +73,7 @@ class VulnerabilityQueries(ServicePart):
         self, request: vulnerability_pb2.ListVulnerabilitiesRequest, caller: Caller
     ) -> vulnerability_pb2.ListVulnerabilitiesResponse:
         """Lists the vulnerabilities of the nodes in the requested domains."""
-        domains = DomainScope(self._replica, request).domains()
+        domains = DomainScope(self._replica, request, caller).domains()
         async with self._query_slots:
             return await self._list(request, await self._scan(request, domains), domains)
 
@@ -108,7 +108,7 @@ class VulnerabilityQueries(ServicePart):
                 f"{quote_truncated(vulnerability_id)} is not a valid vulnerability ID; "
                 "expected an ID such as CVE-2021-44228",
             )
-        page, domains = parse_page(request), DomainScope(self._replica, request).domains()
+        page, domains = parse_page(request), DomainScope(self._replica, request, caller).domains()
         async with self._query_slots:
             scan = await self._scan(request, domains)
             result = await asyncio.to_thread(find_exposure, request, scan)

@@ -65,7 +65,7 @@ class LogQuery:
         self._replica = replica
         self._caller = caller
         self._hidden_subjects = HiddenSubjects(replica, caller)
-        self._covers_domain = domain_filter(replica, request)
+        self._covers_domain = domain_filter(replica, request, caller)
         self._writer = request.writer and check_id(request.writer, "writer")
         self._resource_domain, self._subject, self._singleton = _parse_resource(request.resource)
         self.start_ms = request.start_time.ToMilliseconds()

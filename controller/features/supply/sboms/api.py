@@ -54,7 +54,7 @@ class SbomQueries(ServicePart):
         """Finds the nodes that run a package within a version range."""
         query = parse_package_query(request.purl, request.version_range)
         page = parse_page(request)
-        domains = DomainScope(self._replica, request).domains()
+        domains = DomainScope(self._replica, request, caller).domains()
         await self._replica.nodes.catch_up()
         await self._sboms.catch_up()
         matches = await asyncio.to_thread(self._sboms.store.find, query)

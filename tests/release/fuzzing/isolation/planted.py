@@ -36,8 +36,9 @@ def _without(*modules: Any) -> Callable[[], AbstractContextManager[Any]]:
 
 
 def _history_ignores_domains() -> AbstractContextManager[Any]:
-    def select_everywhere(replica: Any, request: Any) -> NodeSelector:
-        return NodeSelector(replica, type(request)())
+    def select_everywhere(replica: Any, request: Any, caller: Any) -> NodeSelector:
+        with patch.object(Authorizer, "find_listed_subtrees", return_value=None):
+            return NodeSelector(replica, type(request)(), caller)
 
     return patch("controller.features.nodes.events.NodeSelector", select_everywhere)
 

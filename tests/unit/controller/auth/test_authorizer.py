@@ -197,18 +197,24 @@ def test_unscoped_list_is_restricted_to_the_callers_subtree(federation: Federati
     assert (request.domain, request.include_subtree) == (REGION, True)
 
 
-def test_caller_with_two_subtrees_must_specify_one(federation: Federation) -> None:
+def test_unscoped_list_covers_every_subtree_in_which_the_caller_has_the_role(federation: Federation) -> None:
     federation.bind("user:alice", Role.VIEWER, ZONE)
     federation.bind("user:alice", Role.OPERATOR, OTHER)
-    with pytest.raises(AccessDenied, match=r"one of these domains: edge-a1, region-b$"):
-        federation.authorizer.authorize(LIST, request_of(LIST, ""), alice())
+    request = request_of(LIST, "")
+
+    federation.authorizer.authorize(LIST, request, alice())
+
+    assert request.domain == ""
+    assert federation.authorizer.find_listed_subtrees(LIST, alice()) == [ZONE, OTHER]
 
 
-def test_list_without_subtree_support_is_denied_instead_of_restricted(federation: Federation) -> None:
+def test_list_without_subtree_field_is_limited_by_its_handler(federation: Federation) -> None:
     federation.bind("user:alice", Role.VIEWER, REGION)
     method = "/souverix.v1.NodeService/ListReconnects"
-    with pytest.raises(AccessDenied, match="specify one of these domains: region-a"):
-        federation.authorizer.authorize(method, request_of(method, ""), alice())
+
+    federation.authorizer.authorize(method, request_of(method, ""), alice())
+
+    assert federation.authorizer.find_listed_subtrees(method, alice()) == [REGION]
 
 
 def test_list_is_unrestricted_for_caller_with_global_access(federation: Federation) -> None:
