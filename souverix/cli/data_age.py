@@ -13,16 +13,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from souverix.cli.output.output import Output
 from souverix.cli.output.times import format_age, parse_time
 from souverix.client import Client, ClientError
-from souverix.client.absences import (
-    MAX_NAMED_SITES,
-    Absences,
-    build_ancestor_requests,
-    depends_on_route,
-    describe_problem,
-    fetch_failed_ids,
-    find_absences,
-    select_on_schedule,
-)
+from souverix.client.absences import MAX_NAMED_SITES, Absences, describe_problem, find_absences
 from souverix.client.staleness import Staleness
 from souverix.formatting import format_count
 from souverix.v1 import domain_pb2
@@ -45,7 +36,6 @@ class DataAgeReporter:
         self._warned_sites: set[str] = set()
         self._has_warned = False
         self._domains_by_root: dict[str, Sequence[domain_pb2.Domain]] = {}
-        self._failed_ids: set[str] = set()
         self._is_listing_domains = False
 
     def record_request(self, request: Any) -> None:
@@ -84,18 +74,11 @@ class DataAgeReporter:
 
     def find_controllers_on_schedule(self) -> set[str]:
         """Returns the controllers that are out of contact as planned. Empty if the domains cannot be listed."""
-        domains = self._fetch_domains("")
-        on_schedule_ids = select_on_schedule(domains, failed_ids=self._failed_ids)
-        return {domain.authority.record.controller for domain in domains if domain.id in on_schedule_ids}
+        return {domain.authority.record.controller for domain in self._fetch_domains("") if domain.on_schedule}
 
     def find_absences(self, root: str) -> Absences:
         """Returns the absences in a domain's subtree. They are empty if the domains cannot be listed."""
-        return find_absences(self._fetch_domains(root), root, failed_ids=self._failed_ids)
-
-    def fetch_failed_ids(self, domains: Sequence[domain_pb2.Domain]) -> set[str]:
-        """Calls `absences.fetch_failed_ids` without printing notes about its replies."""
-        with self._listing_domains():
-            return fetch_failed_ids(self._client, domains)
+        return find_absences(self._fetch_domains(root), root)
 
     @contextmanager
     def _listing_domains(self) -> Iterator[None]:
@@ -107,7 +90,7 @@ class DataAgeReporter:
 
     def _explain(self, as_of_time: Timestamp | None, absences: Absences) -> None:
         reason = ""
-        # The controller knows more about the route than the domains show, so its warning takes precedence.
+        # The reply can also depend on a domain outside the query, about which the controller has warned.
         if absences.on_schedule and not absences.unexpected and not self._has_warned:
             names = ", ".join(site.id for site in absences.on_schedule[:MAX_NAMED_SITES])
             omitted_count = len(absences.on_schedule[MAX_NAMED_SITES:])
@@ -137,7 +120,7 @@ class DataAgeReporter:
         """Returns the sites among `Staleness.domains` that are not on schedule."""
         if names.endswith(" more"):  # An abbreviated list can stand for any domain that was queried.
             root = getattr(self._last_query, "domain", "")
-            return find_absences(self._fetch_domains(""), root, failed_ids=self._failed_ids).unexpected
+            return find_absences(self._fetch_domains(""), root).unexpected
         named_ids = names.split(", ") if names else []
         sites = [site for name in named_ids for site in self.find_absences(name).only(name).unexpected]
         site_ids = {site.id for site in sites}
@@ -155,26 +138,18 @@ class DataAgeReporter:
         return absences if query.include_subtree or not query.domain else absences.only(query.domain)
 
     def _fetch_domains(self, root: str) -> Sequence[domain_pb2.Domain]:
-        """Returns the subtree of `root`, or all visible domains, after the ancestors that can explain an absence.
+        """Returns the subtree of `root`, or all visible domains.
 
         The result is empty if the domains cannot be read, because the command itself has succeeded.
         """
         if root not in self._domains_by_root:
             try:
                 with self._listing_domains():
-                    domains = self._list_with_ancestors(root) if root else self._list_visible()
-                self._failed_ids.update(self.fetch_failed_ids(domains))
+                    domains = self._list_subtree(root) if root else self._list_visible()
             except ClientError:
                 domains = ()
             self._domains_by_root[root] = domains
         return self._domains_by_root[root]
-
-    def _list_with_ancestors(self, root: str) -> Sequence[domain_pb2.Domain]:
-        domains = self._list_subtree(root)
-        if not domains or not depends_on_route(domains[0]):
-            return domains
-        requests = build_ancestor_requests(domains[0], self._fetch_site())
-        return [*(self._client.call(request).domain for request in requests), *domains]
 
     def _list_visible(self) -> Sequence[domain_pb2.Domain]:
         # Release 0.1.0 denies, and audits, a request without a domain if the user has roles in separate subtrees.

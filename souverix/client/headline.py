@@ -9,7 +9,7 @@ site that is not on schedule causes. A node with a last known state is never cou
 
 import time
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -67,13 +67,7 @@ def format_sentences(*sentences: Phrase) -> str:
     return " ".join("".join(map(str, sentence)) for sentence in sentences)
 
 
-def build_headline(
-    domains: Sequence[Domain],
-    site: GetSiteResponse,
-    as_of_time: Timestamp | None = None,
-    ancestors: Sequence[Domain] = (),
-    failed_ids: Collection[str] = (),
-) -> Headline:
+def build_headline(domains: Sequence[Domain], site: GetSiteResponse, as_of_time: Timestamp | None = None) -> Headline:
     """Describes the sites and nodes of one or more subtrees.
 
     Args:
@@ -81,12 +75,10 @@ def build_headline(
             unreachable descendants are missing, the headline counts domains instead of sites.
         site: The position of the controller that answered.
         as_of_time: The time of a point-in-time query. The headline is then in the past tense.
-        ancestors: The results of `build_ancestor_requests` for the first domain.
-        failed_ids: The result of `fetch_failed_ids`.
     """
     fleet = _Fleet(domains, site, as_of_time)
     sentences = (fleet.describe_sites(), fleet.describe_nodes(), fleet.describe_problems())
-    return Headline([sentence for sentence in sentences if sentence], fleet.list_warnings(ancestors, failed_ids))
+    return Headline([sentence for sentence in sentences if sentence], fleet.list_warnings())
 
 
 def lists_all_unreachable(domains: Sequence[Domain]) -> bool:
@@ -184,10 +176,9 @@ class _Fleet:
             clauses.append([f"{start} health of ", Count("unknown", unknown_count), f" {nouns} {self._be(1)} unknown"])
         return _join(clauses)
 
-    def list_warnings(self, ancestors: Sequence[Domain], failed_ids: Collection[str]) -> dict[str, Phrase]:
+    def list_warnings(self) -> dict[str, Phrase]:
         """Names the sites that are not on schedule."""
-        root = self._tops[0].id if ancestors else ""
-        sites = find_absences([*ancestors, *self._unreachable_sites], root, self._now_s, failed_ids).unexpected
+        sites = find_absences(self._unreachable_sites).unexpected
         warnings = {domain.id: warning for domain in sites if (warning := self._warn_about(domain))}
         if len(warnings) > MAX_NAMED_SITES:
             start = "" if self._is_complete else "At least "

@@ -38,7 +38,7 @@ class Staleness(NamedTuple):
 
     @property
     def is_on_schedule(self) -> bool:
-        """Whether every affected domain is on schedule, as `souverix.client.absences` defines it."""
+        """Whether every affected domain is on schedule, according to the controller."""
         return self.cause in ("air-gap", "schedule")
 
     def describe(self) -> str:

@@ -18,7 +18,7 @@ from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Re
 from starlette.routing import Match, Route
 
 from souverix.client import ApiError, AsyncClient, BadInput, ClientError, StatusCode
-from souverix.client.absences import MAX_NAMED_SITES, describe_problem, is_on_schedule
+from souverix.client.absences import MAX_NAMED_SITES, describe_problem
 from souverix.client.gauges import format_gauges
 from souverix.client.rollouts import count_wave_nodes
 from souverix.client.software import declared_versions, format_versions, reported_versions
@@ -182,7 +182,6 @@ class Renderer:
             "AUTONOMY_LABELS": display.AUTONOMY_LABELS,
             "link_status": connectivity,
             "describe_problem": describe_problem,
-            "is_on_schedule": is_on_schedule,
             "MAX_NAMED_SITES": MAX_NAMED_SITES,
             "ACTIONS": ACTIONS,
             "progress_bar": charts.draw_progress_bar,

@@ -49,8 +49,7 @@ def get_domain_mode(domain: domain_pb2.Domain, site: controller_pb2.GetSiteRespo
 
 def is_awaiting_bundle(domain: domain_pb2.Domain, site: controller_pb2.GetSiteResponse | None) -> bool:
     """Returns whether a downstream domain is behind an air gap whose sync is not overdue."""
-    is_behind_air_gap = domain.HasField("air_gap") and domain.HasField("unreachable_since_time")
-    return is_behind_air_gap and not (domain.air_gap.overdue or domain.controller_revoked or is_upstream(domain, site))
+    return domain.HasField("air_gap") and domain.on_schedule and not is_upstream(domain, site)
 
 
 def get_site_mode(site: controller_pb2.GetSiteResponse) -> int:

@@ -1,10 +1,13 @@
 """The CLI and the console show the age of a site that is on schedule, and warn only about the other sites."""
 
 import re
+import time
 from unittest import mock
 
+import pytest
+
 from controller.fleet.twin.domain import compose_domain
-from souverix.v1 import controller_pb2
+from souverix.v1 import controller_pb2, domain_pb2
 from tests.fleet.console import console_page
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.wide import add_regions
@@ -68,6 +71,11 @@ def add_sites_on_schedule(fleet: Fleet) -> tuple[Controller, Controller]:
     fleet.partition(metered)
     fleet.advance(seconds=20)
     return zone, ship
+
+
+def list_on_schedule(controller: Controller, *, ago_s: int = 0) -> list[str]:
+    request = domain_pb2.ListDomainsRequest(as_of_time={"seconds": int(time.time()) - ago_s} if ago_s else None)
+    return sorted(domain.id for domain in controller.api.ListDomains(request).domains if domain.on_schedule)
 
 
 def find_warnings(controller: Controller, command: str) -> str:
@@ -252,6 +260,42 @@ def test_a_failed_link_is_not_excused_when_a_nearer_link_closes_as_planned(fleet
     assert status.count("unreachable for") == 1
     assert re.findall(r"(\w+) is out of sync", root.ctl("get nodes").err) == ["deck"]
     assert "deck is out of sync" in console_page(fleet, "/domains/global/attention").text
+
+    fleet.advance(seconds=30)
+    assert re.findall(r"(\w+) had been disconnected", root.ctl("get overview --as-of 10s").out) == ["deck"]
+    assert list_on_schedule(root) == list_on_schedule(root, ago_s=10) == ["bridge", "ship"]
+
+
+@pytest.mark.parametrize(("deck_absent_s", "expected"), [(30, ["deck", "ship"]), (150, ["ship"])])
+def test_a_link_behind_a_closed_one_is_judged_as_of_the_last_contact(
+    fleet: Fleet, deck_absent_s: int, expected: list[str]
+) -> None:
+    root, ship = fleet.root, fleet.add_controller("ship", level="regional")
+    deck = fleet.add_controller("deck", ship)
+    root.ctl("set authority ship --sync opportunistic --sync-frequency 5m")
+    root.ctl("set authority deck --sync opportunistic --sync-frequency 1m")
+    fleet.advance(seconds=20)
+    fleet.partition(deck)
+    fleet.advance(seconds=deck_absent_s)
+    fleet.partition(ship)
+
+    fleet.clock.block(seconds=500)
+    fleet.advance(seconds=20)
+    assert list_on_schedule(root) == expected
+    fleet.advance(seconds=90)
+    assert list_on_schedule(root) == []
+
+
+def test_a_later_sync_mode_excuses_no_failure(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    fleet.partition(zone)
+    fleet.advance(seconds=60)
+
+    root.ctl("set authority zone --sync periodic --sync-frequency 2h")
+    assert "waiting for the next sync" not in root.ctl("get policies --domain zone").err
+    assert list_on_schedule(root) == []
+    root.ctl("set authority zone --sync opportunistic --sync-frequency 2h")
+    assert list_on_schedule(root, ago_s=10) == []
 
 
 def test_explaining_the_age_of_one_zone_reads_no_other_zones(fleet: Fleet) -> None:

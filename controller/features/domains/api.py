@@ -131,8 +131,9 @@ class DomainReader:
         node_summaries = self.summaries and (self.summaries.for_domain(domain), self.summaries.for_cluster(domain))
         air_gap = self.freshness.find_air_gap_or_uplink(domain)
         changes = air_gap and self.changes.get(air_gap.hop.domain)
-        link = self.freshness.is_reachable(domain), controller_mode(domain, self.freshness)
-        return node_summaries, link, air_gap, changes
+        is_reachable = self.freshness.is_reachable(domain)
+        is_on_schedule = not is_reachable and self.freshness.is_between_syncs(domain)
+        return node_summaries, is_reachable, is_on_schedule, controller_mode(domain, self.freshness), air_gap, changes
 
 
 class DomainView:

@@ -172,5 +172,6 @@ def _fill_link(resource: domain_pb2.Domain, freshness: Freshness) -> None:
     unreachable_since_ms = freshness.unreachable_since_ms(resource.id)
     if unreachable_since_ms is not None:
         set_time(resource.unreachable_since_time, unreachable_since_ms)
+        resource.on_schedule = freshness.is_between_syncs(resource.id)
     if (next_sync_ms := freshness.next_sync_ms(resource.id)) is not None:
         set_time(resource.next_sync_time, next_sync_ms)

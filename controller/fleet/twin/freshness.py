@@ -34,13 +34,14 @@ from controller.fleet.connectivity.schedule import DEFAULT_FREQUENCY_S, LATEST_M
 from controller.fleet.connectivity.spectrum import AUTONOMOUS_AFTER_S
 from controller.fleet.connectivity.table import ConnectivityTable, LinkMeasurements
 from controller.fleet.log_rollback import list_unfinished_records
-from controller.fleet.state_view import StateView, is_retired, timestamp
+from controller.fleet.state_view import StateView, get_authority_table, is_retired, timestamp
 from controller.fleet.twin.hops import (
     Hop,
     get_allowance_ms,
     get_recorded_down_since_ms,
     is_continuous_link,
     is_manual,
+    is_opportunistic,
     parse_link_schedule,
     recorded_link,
 )
@@ -304,15 +305,23 @@ class Freshness:
         return self._replays[controller]
 
     def is_between_syncs(self, domain: str) -> bool:
-        """Returns whether a domain's controller is unreachable only because links are closed until their next sync."""
+        """Returns whether a domain is *on schedule*: unreachable only because links are closed until their next sync.
+
+        Nothing is known about a link after a nearer one has closed, so it is judged as of that moment. A link that had
+        already failed by then remains a failure.
+        """
         if self.schedules(domain):
             return True
         if self._is_log_stale or self.explain_stall(domain):
             return False
         if (air_gap := self.find_air_gap(domain)) is not None:
             return not air_gap.is_overdue
-        closed_links = self._find_closed_links(domain)
-        return bool(closed_links) and all(starmap(self._is_closed_as_planned, closed_links.items()))
+        closed_links, known_ms = self._find_closed_links(domain), self.now_ms
+        for hop, since_ms in closed_links.items():
+            if not self._is_closed_as_planned(hop, since_ms, known_ms):
+                return False
+            known_ms = min(known_ms, since_ms)
+        return bool(closed_links)
 
     def unscheduled_sync_due_ms(self, domain: str) -> int | None:
         """Returns the time by which the closed opportunistic links towards a domain must have synced to be on schedule.
@@ -548,16 +557,22 @@ class Freshness:
             if (since_ms := self.get_link_down_since_ms(hop, hops[position:])) is not None
         }
 
-    def _is_closed_as_planned(self, hop: Hop, since_ms: int) -> bool:
-        """Returns whether a link's sync mode allows it to be down since `since_ms`, which is 0 if it was never up."""
-        link = recorded_link(self._historical_state or self._state, hop)
-        if is_continuous_link(self._state.authority, hop) or link.reason == SYNC_OVERDUE:
+    def _is_closed_as_planned(self, hop: Hop, since_ms: int, time_ms: int) -> bool:
+        """Returns whether a link's sync mode lets it be down from `since_ms` (0 if it was never up) to `time_ms`."""
+        state_view = self._historical_state or self._state
+        tree, link = get_authority_table(state_view), recorded_link(state_view, hop)
+        if is_continuous_link(tree, hop) or link.reason in (SYNC_OVERDUE, SYNC_STALLED):
             return False
-        return link.HasField("next_sync_time") or self.now_ms < self._get_overdue_ms(hop, since_ms)
+        if link.HasField("next_sync_time"):
+            return True
+        is_periodic = not (is_manual(tree, hop) or is_opportunistic(tree, hop))
+        if is_periodic and link.state != records_pb2.PEER_LINK_STATE_UP:
+            return False  # The link went down without a completed sync.
+        return time_ms < self._get_overdue_ms(hop, since_ms)
 
     def _get_overdue_ms(self, hop: Hop, since_ms: int) -> float:
         """Returns when a link without a schedule, which is down since `since_ms`, becomes overdue. May be infinite."""
-        tree = self._state.authority
+        tree = get_authority_table(self._historical_state or self._state)
         allowance_ms = get_allowance_ms(tree, hop, 0 if is_manual(tree, hop) else DEFAULT_FREQUENCY_S) or math.inf
         return (since_ms or self._get_create_ms(hop.domain)) + allowance_ms
 

@@ -7,7 +7,6 @@ from dataclasses import replace
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.client import AsyncClient
-from souverix.client.absences import build_ancestor_requests, fetch_failed_ids_async, select_on_schedule
 from souverix.client.headline import build_headline, lists_all_unreachable
 from souverix.console.display import MODES, format_number, parse_time
 from souverix.console.forms.action import get_denial_reason
@@ -59,18 +58,13 @@ async def show_domain(client: AsyncClient, path: Mapping[str, str], query: Mappi
     if subdomains.total is None and not query.get("below"):
         subdomains = replace(subdomains, total=domain.summary.subtree_domain_count + 1)
     domains = await _list_headline_domains(client, graph, as_of_time)
-    ancestors = [(await client.call(request)).domain for request in build_ancestor_requests(domain, site, as_of_time)]
-    route = [*ancestors, *domains]
-    failed_ids = () if as_of_time else await fetch_failed_ids_async(client, route)
-    on_schedule_ids = select_on_schedule(route, as_of_time.seconds if as_of_time else None, failed_ids)
     counts: dict[int, domain_pb2.ModeCount] = {entry.mode: entry for entry in domain.summary.modes}
     values = {
         **TEMPLATE_VALUES,
         "graph": graph,
         "site": site,
         "domain": domain,
-        "headline": build_headline(domains, site, as_of_time, ancestors, failed_ids),
-        "unexcused_ids": {listed.id for listed in route} - on_schedule_ids,
+        "headline": build_headline(domains, site, as_of_time),
         "may_miss_items": graph.tree.root.entry.status == graph_pb2.DOMAIN_STATUS_DISCONNECTED,
         "mode_bar": draw_mode_bar,
         "modes": [counts[mode] for mode in dict.fromkeys([*MODES, *counts]) if mode in counts],

@@ -83,7 +83,7 @@ def test_nodes_are_described_by_what_is_known(domain: Domain, expected: str) -> 
 
 @pytest.mark.parametrize(("island_minutes", "age"), [(1.5, "1 minute"), (3 * 1440, "up to 3 days")])
 def test_an_age_is_exact_only_if_all_sites_share_it(island_minutes: float, age: str) -> None:
-    island = site("island", minutes=island_minutes, air_gap={"domain": "island"})
+    island = site("island", minutes=island_minutes, air_gap={"domain": "island"}, on_schedule=True)
     assert read(root(36, 12, island_minutes, 2, live=24, ok=24), island, site("zone")) == [
         f"2 sites are autonomous. 24 nodes are live, and 12 were healthy {age} ago.",
         "zone has been disconnected for 1 minute.",
@@ -94,16 +94,15 @@ def test_an_offline_node_of_a_connected_site_may_have_a_newer_report() -> None:
     assert "up to 5 minutes ago" in read(root(2, 2, 5, 1, autonomous=1), site("zone", minutes=5))[0]
 
 
-_OPPORTUNISTIC = {"record": {"controller": "zone-control", "sync": {"mode": "SYNC_MODE_OPPORTUNISTIC"}}}
 _DISCONNECTED = "zone has been disconnected for 1 minute."
 
 
 @pytest.mark.parametrize(
     ("sites", "status", "warnings"),
     [
-        ([site("zone", air_gap={"domain": "zone"})], "1 site is autonomous.", []),
-        ([site("zone", authority=_OPPORTUNISTIC)], "1 site is autonomous.", []),
-        ([site("zone", "EDGE_CACHED", next_sync_time=ago(-5))], "1 site is between syncs.", []),
+        ([site("zone", air_gap={"domain": "zone"}, on_schedule=True)], "1 site is autonomous.", []),
+        ([site("zone", on_schedule=True)], "1 site is autonomous.", []),
+        ([site("zone", "EDGE_CACHED", next_sync_time=ago(-5), on_schedule=True)], "1 site is between syncs.", []),
         ([site("zone", "UNSPECIFIED", as_of_time=None)], "1 site is awaiting a first sync.", []),
         ([site("zone"), site("b", "REPLAYING")], "1 site is autonomous, and 1 is catching up.", [_DISCONNECTED]),
         ([site("zone"), site("zone/rack", authority=None)], "1 site is autonomous.", [_DISCONNECTED]),

@@ -31,7 +31,6 @@ from souverix.cli.results import Columns, flags_cell, format_due_time, labels, p
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait, check_fields
 from souverix.client import Client
-from souverix.client.absences import build_ancestor_requests
 from souverix.client.errors import BadInput
 from souverix.client.headline import build_headline, format_sentences
 from souverix.formatting import format_count
@@ -331,10 +330,7 @@ def print_headline(session: Session, domains: Sequence[domain_pb2.Domain], as_of
     if not domains or not output.is_table or output.rows_only:
         return
     site = session.connection.call(controller_pb2.GetSiteRequest())
-    requests = build_ancestor_requests(domains[0], site, as_of_time)
-    ancestors = [session.connection.call(request).domain for request in requests]
-    failed_ids = () if as_of_time else session.data_age.fetch_failed_ids([*ancestors, *domains])
-    headline = build_headline(domains, site, as_of_time, ancestors, failed_ids)
+    headline = build_headline(domains, site, as_of_time)
     width = shutil.get_terminal_size().columns if output.stdout.is_terminal else 80
     for line in textwrap.wrap(format_sentences(*headline.status), width=width, break_on_hyphens=False):
         output.line(styled(line, "bold"))

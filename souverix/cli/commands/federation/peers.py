@@ -37,7 +37,6 @@ from souverix.cli.results import (
 )
 from souverix.cli.session import Session, Verbs
 from souverix.client import StatusCode
-from souverix.client.absences import select_on_schedule
 from souverix.client.errors import ApiError, WaitedTooLong
 from souverix.formatting import (
     enum_field_name,
@@ -176,7 +175,7 @@ def _format_peer(peer: controller_pb2.Peer, *, on_schedule: bool) -> Text:
     return text
 
 
-def _format_domain_label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | None, *, on_schedule: bool) -> Text:
+def _format_domain_label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | None) -> Text:
     """Formats a domain's entry in the domain tree: its authority, node count, sync status and peer link."""
     record = domain.authority.record
     authority = [
@@ -193,7 +192,7 @@ def _format_domain_label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | 
     state = [(format_count(domain.summary.node_count, "node"), "")]
     if domain.summary.open_conflict_count:
         state.append((format_count(domain.summary.open_conflict_count, "open conflict"), "red"))
-    absence_style = "" if on_schedule else "yellow"
+    absence_style = "" if domain.on_schedule else "yellow"
     if domain.HasField("as_of_time"):
         state.append((f"as of {age(domain, 'as_of_time')} ago", ""))
     else:
@@ -203,7 +202,7 @@ def _format_domain_label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | 
     elif domain.HasField("next_sync_time"):
         state.append((f"next sync {format_due_time(domain, 'next_sync_time')}", ""))
     elif domain.HasField("unreachable_since_time") and not domain.HasField("air_gap"):
-        absence = "on schedule" if on_schedule else f"unreachable for {age(domain, 'unreachable_since_time')}"
+        absence = "on schedule" if domain.on_schedule else f"unreachable for {age(domain, 'unreachable_since_time')}"
         state.append((absence, absence_style))
     lines = [
         Text("  ").join(styled(*part) for part in authority),
@@ -214,19 +213,18 @@ def _format_domain_label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | 
         lines.append(waiting)
     if domain.id == domain.air_gap.domain and (air_gap := describe_air_gap(domain)):
         lines.append(air_gap)
-    return Text("\n  ").join([*lines, _format_peer(peer, on_schedule=on_schedule)] if peer is not None else lines)
+    return Text("\n  ").join(
+        [*lines, _format_peer(peer, on_schedule=domain.on_schedule)] if peer is not None else lines
+    )
 
 
-def _build_domain_trees(
-    session: Session, domains: Sequence[domain_pb2.Domain], peers: Iterable[controller_pb2.Peer]
-) -> list[Tree]:
+def _build_domain_trees(domains: Sequence[domain_pb2.Domain], peers: Iterable[controller_pb2.Peer]) -> list[Tree]:
     """Arranges domains into trees. Returns more than one tree if some parents are not visible to the caller."""
     peers_by_domain = {peer.domain: peer for peer in peers}
-    on_schedule_ids = select_on_schedule(domains, failed_ids=session.data_age.fetch_failed_ids(domains))
     trees: list[Tree] = []
     branches: dict[str, Tree] = {}
     for domain in domains:  # Parents come before their children.
-        label = _format_domain_label(domain, peers_by_domain.get(domain.id), on_schedule=domain.id in on_schedule_ids)
+        label = _format_domain_label(domain, peers_by_domain.get(domain.id))
         parent_branch = branches.get(domain.parent)
         branches[domain.id] = Tree(label) if parent_branch is None else parent_branch.add(label)
         if parent_branch is None:
@@ -333,7 +331,7 @@ def status(session: Session, domain: str) -> None:
         session.output.line(f"payload {payload.digest} is missing: {payload.reason}")
     session.output.line()
     print_headline(session, topology.domains)
-    for tree in _build_domain_trees(session, topology.domains, peers.peers):
+    for tree in _build_domain_trees(topology.domains, peers.peers):
         session.output.show(tree)
 
 

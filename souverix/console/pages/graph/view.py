@@ -164,9 +164,7 @@ class GraphView:
         if entry.expanded or entry.status == graph_pb2.DOMAIN_STATUS_CONFLICTED:
             return None
         if entry.status == graph_pb2.DOMAIN_STATUS_DISCONNECTED:
-            domain, air_gap = entry.domain, entry.domain.air_gap
-            is_planned = domain.HasField("next_sync_time") or (air_gap.domain and not air_gap.overdue)
-            is_shown = domain.HasField("unreachable_since_time") and not is_planned
+            is_shown = entry.domain.HasField("unreachable_since_time") and not entry.domain.on_schedule
             return None if is_shown else StatusStyle("subdomain offline", "warn")
         status = self.status(branch)
         return status if status.tone in ("warn", "bad") else None

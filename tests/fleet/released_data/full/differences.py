@@ -28,6 +28,7 @@ CHANGED_ON_PURPOSE = {
     "own ListControllers:controllers.build.feature_level": "a controller reports the running build",
     "own ListDomains:domains.controller_build.version": "a controller reports the running build",
     "own ListDomains:domains.controller_build.feature_level": "a controller reports the running build",
+    "ListDomains:domains.on_schedule": "release 0.1.0 left this verdict to its clients",
     "ListReplicas:replicas.build.version": "a replica reports the running build",
     "ListReplicas:replicas.build.feature_level": "a replica reports the running build",
 }
