@@ -10,6 +10,8 @@ instance reads after any failure:
 | another instance's, and changing | that instance is active        | stand by               |
 | another instance's, unchanged    | that instance has stopped      | fence it and take over |
 
+No instance resumes while its domain is marked as retired (see `withdrawals`).
+
 A heartbeat changes only while the feeds make progress, so an instance that has lost its controller counts as stopped.
 Heartbeats only prevent two instances from fencing each other repeatedly. Correctness relies on Kafka's fencing alone.
 """
@@ -20,16 +22,16 @@ import math
 import uuid
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from functools import partial
 
 from souverix.client import ApiError, AsyncClient, ClientError, Context, StatusCode
 from souverix.client.client import create_renewer
 from souverix.client.renewal import TRUST_BUNDLE_TIMEOUT_S
 from souverix.export.feeds import RETRY_DELAY_S, Session, check_partitions, create_feeds
 from souverix.export.metrics import ExportMetrics
-from souverix.export.outbox import Outbox, read_checkpoints
+from souverix.export.outbox import RETIRED, Outbox, read_checkpoints
 from souverix.export.port import KafkaConnection, KafkaFailure, Topic, TopicInfo
 from souverix.export.settings import ExportSettings, KafkaSection
+from souverix.export.withdrawals import Withdrawals
 from souverix.tasks import first_done
 from souverix.telemetry.port import Telemetry
 from souverix.trust.files import TrustFiles
@@ -41,7 +43,7 @@ HEARTBEAT_INTERVAL_S = 10.0
 #: A standby takes over if the heartbeat has not changed for this long.
 TAKEOVER_AFTER_S = 60.0
 
-#: Interval between checks for changed topics, for CA rotations, and for a certificate that is due for renewal.
+#: Interval between checks for changed topics, retirements, CA rotations, and a certificate that is due for renewal.
 CHECK_INTERVAL_S = 30.0
 
 _HEARTBEAT = "heartbeat"
@@ -89,9 +91,13 @@ class Exporter:
         self._user = identity
         #: The exporter's identity, with which all its keys start.
         self.source = f"{identity.trust_domain}/{settings.domain}"
-        transactional_id = f"{settings.kafka.topic_prefix}.{self.source}"
-        self._connect = partial(connect, settings.kafka, transactional_id)
+        self._open_connection = connect
         self._instance_id = uuid.uuid4().hex
+
+    def _connect(self, domain: str) -> KafkaConnection:
+        """Opens a connection with the transactional ID of a domain's exporter."""
+        kafka = self._settings.kafka
+        return self._open_connection(kafka, f"{kafka.topic_prefix}.{self._user.trust_domain}/{domain}")
 
     async def check_controller(self) -> None:
         """Verifies that the controller serves the domain, and grants the auditor role. Raises `ClientError`."""
@@ -114,7 +120,7 @@ class Exporter:
 
     async def check_kafka(self) -> Mapping[Topic, TopicInfo]:
         """Validates and returns the existing topics, without fencing another instance. Raises `KafkaFailure`."""
-        kafka = self._connect()
+        kafka = self._connect(self._settings.domain)
         try:
             topics = await kafka.describe_topics()
             if Topic.CHECKPOINTS in topics:
@@ -126,12 +132,14 @@ class Exporter:
 
     async def run(self, telemetry: Telemetry) -> None:
         """Exports until it is cancelled. Failures of the controller and of Kafka are logged and retried."""
-        await first_done(self._run_sessions(ExportMetrics(telemetry)), self._renew_certificate())
+        metrics = ExportMetrics(telemetry)
+        withdrawals = Withdrawals(self._settings, self._context, self._user.trust_domain, metrics, self._connect)
+        await first_done(self._run_sessions(metrics), withdrawals.run(CHECK_INTERVAL_S), self._renew_certificate())
 
     async def _run_sessions(self, metrics: ExportMetrics) -> None:
         was_active = False
         while True:
-            kafka = self._connect()
+            kafka = self._connect(self._settings.domain)
             try:
                 if was_active:
                     await self._stand_by(kafka, metrics)
@@ -152,10 +160,16 @@ class Exporter:
             await asyncio.sleep(RETRY_DELAY_S)
 
     async def _stand_by(self, kafka: KafkaConnection, metrics: ExportMetrics) -> None:
-        """Returns when no other instance is active."""
+        """Returns when no other instance is active, and the domain is not retired."""
         previous = None
         while Topic.CHECKPOINTS in await kafka.describe_topics():
-            heartbeat = (await read_checkpoints(kafka, self.source)).get(_HEARTBEAT)
+            checkpoints = await read_checkpoints(kafka, self.source)
+            if RETIRED in checkpoints:
+                _log.warning("domain %s is retired, so it is not exported; remove this exporter", self._settings.domain)
+                metrics.as_of_s.clear()
+                await asyncio.sleep(TAKEOVER_AFTER_S)
+                continue
+            heartbeat = checkpoints.get(_HEARTBEAT)
             if not heartbeat or heartbeat["instance"] == self._instance_id:
                 return
             if heartbeat == previous:
@@ -170,7 +184,7 @@ class Exporter:
     async def _run_session(
         self, kafka: KafkaConnection, topics: Mapping[Topic, TopicInfo], metrics: ExportMetrics
     ) -> None:
-        """Exports until a topic changes. Raises `KafkaFailure`."""
+        """Exports until a topic changes, unless the domain is retired. Raises `KafkaFailure`."""
         outbox = Outbox(kafka, self.source, metrics)
 
         async def send_heartbeats() -> None:
@@ -181,6 +195,8 @@ class Exporter:
 
         async def run_feeds() -> None:
             checkpoints = await read_checkpoints(kafka, self.source)
+            if RETIRED in checkpoints:
+                return
             session = Session(self._settings, self._context, self.source, metrics, kafka, outbox, topics, checkpoints)
             feeds = create_feeds(session)
             _log.info("exporting %s as instance %s", self.source, self._instance_id)

@@ -192,12 +192,7 @@ class StateFeed(Feed):
         """Deletes this exporter's keys that were not in the snapshot."""
         session = self._session
         await session.outbox.flush()
-        stale_names: set[str] = set()
-        async for name, value in session.kafka.read(self._topic, f"{session.source}/"):
-            if value is None:
-                stale_names.discard(name)
-            elif name not in self._snapshot_names:
-                stale_names.add(name)
+        stale_names = await read_live_names(session.kafka, self._topic, session.source) - self._snapshot_names
         self._snapshot_names.clear()
         for name in stale_names:
             await session.outbox.put([self._encoder.encode(name, None)], {})
@@ -244,6 +239,17 @@ class AuditFeed(Feed):
             else f"its controller was restored, so entries from {gap.first_sequence} on may be lost"
         )
         _log.warning("audit: gap in stream %s: %s", gap.stream, problem)
+
+
+async def read_live_names(kafka: KafkaConnection, topic: Topic, prefix: str) -> set[str]:
+    """Returns the rest of each key that starts with "{prefix}/", unless it is deleted. Raises `KafkaFailure`."""
+    names: set[str] = set()
+    async for name, value in kafka.read(topic, f"{prefix}/"):
+        if value is None:
+            names.discard(name)
+        else:
+            names.add(name)
+    return names
 
 
 def check_partitions(topic_prefix: str, topics: Mapping[Topic, TopicInfo], checkpoints: Mapping[str, Any]) -> None:

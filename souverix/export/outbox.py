@@ -19,6 +19,9 @@ COMMIT_INTERVAL_S = 1.0
 #: A batch of this size is committed early, and accepts no more records. At most two batches exist at a time.
 MAX_BATCH_BYTES = 4 * 1024 * 1024
 
+#: The checkpoint that stops the exporter of a retired domain (see `withdrawals`).
+RETIRED = "retired"
+
 _log = logging.getLogger(__name__)
 
 
@@ -104,10 +107,10 @@ async def read_checkpoints(kafka: KafkaConnection, source: str) -> dict[str, Any
 
 
 def _parse_checkpoint(name: str, value: bytes) -> Any:
-    """Parses a heartbeat, an audit stream's position, or a feed's checkpoint. Raises `ValueError`."""
+    """Parses a heartbeat, a retirement, an audit stream's position, or a feed's checkpoint. Raises `ValueError`."""
     checkpoint = json.loads(value)
     match name.split("/"), checkpoint:
-        case ["heartbeat"], {"instance": str()}:
+        case (["heartbeat"], {"instance": str()}) | (["retired"], {"by": str()}):
             return checkpoint
         case ["positions", _, _, _, _], [int(sequence), int()]:
             if 0 < sequence < 2**63:

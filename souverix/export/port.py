@@ -17,6 +17,10 @@ class Topic(enum.StrEnum):
     CHECKPOINTS = "checkpoints"
 
 
+#: The topics that mirror the current state of resources.
+STATE_TOPICS = (Topic.NODES, Topic.POLICIES, Topic.ROLLOUTS, Topic.CONFLICTS)
+
+
 class TopicInfo(NamedTuple):
     """The properties of a topic that affect its contents."""
 

@@ -13,7 +13,7 @@ from controller.replica.log_freshness import LogFreshness
 from souverix.export.events import EventEncoder
 from souverix.export.exporter import CHECK_INTERVAL_S, TAKEOVER_AFTER_S
 from souverix.export.feeds import STALLED_AFTER_S
-from souverix.export.port import Record, Topic
+from souverix.export.port import STATE_TOPICS, Record, Topic
 from souverix.trust.ca import LEAF_LIFETIMES
 from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
@@ -340,6 +340,70 @@ def test_air_gapped_moved_and_retired_zones_are_mirrored(fleet: Fleet, kafka: Me
         exporter.assert_mirrors_api()
         assert len(exporter.read_state(Topic.NODES)) == node_count
         assert not exporter.read_audit("AuditStreamGap")
+
+
+def export_zone(fleet: Fleet, kafka: MemoryKafka) -> tuple[Controller, ExporterHost]:
+    """Returns a zone with a node and a rollout, and its exporter. The root has a node and an exporter of its own."""
+    zone = fleet.add_controller("zone")
+    create_nodes(fleet.root, "root")
+    create_nodes(zone, "edge", 3)
+    zone.ctl("create policy zone/sip --config app:port=5060 --wave 10% --yes")
+    ExporterHost(fleet, kafka, fleet.root, include_subtree=False)
+    return zone, ExporterHost(fleet, kafka, zone)
+
+
+def list_state_keys(kafka: MemoryKafka) -> list[str]:
+    return [key.removeprefix(f"{TRUST_DOMAIN}/") for topic in STATE_TOPICS for key in kafka.compact(topic)]
+
+
+def test_a_retirement_withdraws_the_records_of_a_zone_that_never_learns_of_it(fleet: Fleet, kafka: MemoryKafka) -> None:
+    zone, exporter = export_zone(fleet, kafka)
+    fleet.partition(zone)
+    fleet.advance(seconds=2 * CHECK_INTERVAL_S)
+    exporter.assert_mirrors_api()
+    audit_entries = exporter.read_audit()
+
+    fleet.root.ctl("federation retire zone --reason closed --force --yes")
+    fleet.advance(seconds=CHECK_INTERVAL_S + 5)
+    assert list_state_keys(kafka) == ["global/nodes/root-0"]
+
+    create_nodes(zone, "late")
+    fleet.advance(seconds=RECOVERY_TIME_S)
+    exporter.restart()
+    fleet.advance(seconds=RECOVERY_TIME_S)
+    assert list_state_keys(kafka) == ["global/nodes/root-0"]
+    assert exporter.read_audit() == audit_entries
+    assert not exporter.is_active
+
+
+def test_an_interrupted_withdrawal_is_completed(fleet: Fleet, kafka: MemoryKafka) -> None:
+    zone, exporter = export_zone(fleet, kafka)
+    exporter.stop()
+    zone.stop()
+    kafka.decide_outcome = lambda records: "aborted" if records[0].topic is Topic.POLICIES else "committed"
+    fleet.root.ctl("federation retire zone --reason closed --force --yes")
+    fleet.advance(seconds=CHECK_INTERVAL_S + 5)
+    assert exporter.read_state(Topic.POLICIES)
+    assert not exporter.read_state(Topic.NODES)
+
+    kafka.decide_outcome = lambda _: "committed"
+    fleet.advance(seconds=CHECK_INTERVAL_S + 5)
+
+    assert list_state_keys(kafka) == ["global/nodes/root-0"]
+
+
+def test_a_zone_is_exported_again_if_a_restore_undoes_its_retirement(fleet: Fleet, kafka: MemoryKafka) -> None:
+    root, (zone, exporter) = fleet.root, export_zone(fleet, kafka)
+    fleet.partition(zone)
+    backup = root.back_up()
+    root.ctl("federation retire zone --reason mistake --force --yes")
+    fleet.advance(seconds=CHECK_INTERVAL_S + 5)
+    assert not exporter.read_state(Topic.NODES)
+
+    root.restore(backup)
+    fleet.advance(seconds=CHECK_INTERVAL_S + TAKEOVER_AFTER_S + RECOVERY_TIME_S)
+
+    exporter.assert_mirrors_api()
 
 
 def test_unknown_domain_is_reported_before_anything_is_written(fleet: Fleet, kafka: MemoryKafka) -> None:

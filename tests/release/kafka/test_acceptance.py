@@ -229,3 +229,31 @@ def test_topics_match_the_api_after_crashes(
     assert "failed to describe topic" not in west.process.log()
     for exporter in (east, west):
         exporter.terminate()
+
+
+@pytest.mark.timeout(600)
+def test_the_root_withdraws_the_records_of_a_retired_region(
+    cluster: KafkaCluster, prefix: str, federation: LocalFederation, start_process: ProcessStarter
+) -> None:
+    grant_auditor_role(federation, ROOT)
+    for region in REGIONS:
+        federation.create_nodes(region, [f"{region}-n1"], node_pb2.NodeSpec())
+    exporters = Exporters(federation, cluster, prefix, start_process)
+    root, west = exporters.start(ROOT), exporters.start(WEST)
+
+    def check_sources(*expected: str) -> None:
+        latest = {record.key().decode(): record.value() for record in consume(cluster, f"{prefix}.nodes")}
+        sources = [key.split("/")[1] for key, value in latest.items() if value and key.endswith(f"/{WEST}-n1")]
+        assert sorted(sources) == list(expected)
+
+    for exporter in (root, west):
+        exporter.wait_for_snapshots()
+    eventually(lambda: check_sources(ROOT, WEST), RECOVERY_TIMEOUT_S)
+
+    Ctl.at(federation, ROOT)("federation", "retire", WEST, "--reason=closed", "--force", "--yes")
+
+    eventually(check_sources, RECOVERY_TIMEOUT_S)
+    wait_until(lambda: "is retired, so it is not exported" in west.process.log(), "the fencing", RECOVERY_TIMEOUT_S)
+    check_sources()
+    for exporter in (root, west):
+        exporter.terminate()
