@@ -216,6 +216,11 @@ for deferred in (
         short_help="Grant the root controller's signing key with the offline root key.",
     ),
     DeferredCommand(
+        "bootstrap",
+        "controller.install.bootstrap:bootstrap_command",
+        short_help="Let a manually configured root create a new federation.",
+    ),
+    DeferredCommand(
         "init",
         "controller.install.init:init_command",
         short_help="Create a federation with its root controller on this host.",

@@ -489,6 +489,15 @@ def make_service_directory(directory: Path, user_id: int | None) -> None:
             os.close(descriptor)
 
 
+def make_unit_data_directory(data_dir: Path, service: Service) -> None:
+    """Creates the data directory of another user's systemd unit, as systemd would. Raises `OSError`."""
+    if service.is_other_user and service.unit and data_dir.is_relative_to(DATA_ROOT):
+        make_service_directory(DATA_ROOT, service.user_id)
+        # After `init`, root owns the parent directory until the unit first starts.
+        if data_dir.parent == DATA_ROOT and data_dir.name != "..":
+            make_service_directory(data_dir, service.user_id)
+
+
 def _format_toml_value(value: object) -> str:
     """Formats a string, path or list of strings as a TOML value."""
     return json.dumps(value, default=str, ensure_ascii=False)

@@ -29,10 +29,9 @@ from controller.features.backup.restoring import (
     verify_backup,
 )
 from controller.install.host import (
-    DATA_ROOT,
     grant_service_read_access,
     make_public_directory,
-    make_service_directory,
+    make_unit_data_directory,
     write_to_config_dir,
 )
 from controller.install.root_replacement import KeyReplacement
@@ -206,11 +205,7 @@ def _prepare_directories(config: ControllerConfig, service: Service) -> None:
     if not service.is_other_user:
         return
     data_dir = config.controller.data_dir
-    if service.unit and data_dir.is_relative_to(DATA_ROOT):
-        make_service_directory(DATA_ROOT, service.user_id)
-        # After `init`, root owns the parent directory until the unit first starts.
-        if data_dir.parent == DATA_ROOT and data_dir.name != "..":
-            make_service_directory(data_dir, service.user_id)
+    make_unit_data_directory(data_dir, service)
     with service.as_user():
         for directory in (data_dir, config.archive_directory, config.blob_directory):
             if problem := explain_unwritable(directory):

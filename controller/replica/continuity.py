@@ -49,6 +49,7 @@ from controller.eventlog.last_seen_head import (
 from controller.eventlog.local_log import find_local_logs, is_shared
 from controller.eventlog.port import EMPTY_HASH, Head, Log
 from controller.eventlog.sqlite_log import SqliteLog
+from controller.fleet.enrollment import tokens
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.incarnations import choose_restored_incarnation, without_placeholder
 from federation.state.state import FederationState
@@ -64,6 +65,16 @@ _log = logging.getLogger(__name__)
 
 #: This file exists in the data directory of every replica that has ever started.
 LAST_SEEN_HEAD_FILE = "last_seen_head.json"
+
+#: Lets a root create its log, and is deleted once the log exists. It is not a setting, because the configuration and
+#: the keys can outlive the volumes.
+CREATION_PERMIT_FILE = "create-log"
+
+
+def permit_log_creation(data_dir: Path) -> None:
+    """Lets the root replica that uses `data_dir` create one log. Raises `OSError`."""
+    data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+    write_durably(data_dir / CREATION_PERMIT_FILE, b"")
 
 
 def get_last_seen_head_file(directory: Path) -> LastSeenHeadFile:
@@ -100,24 +111,34 @@ async def open_log_and_check_continuity(
         )
     if last_seen is not None and config.parent is None and await is_log_lost(last_seen, log):
         _check_root_may_abandon(last_seen, config)
-    if last_seen is None and config.parent is None and config.backup.directory and not await log.exists():
+    elif config.trust.genesis and not await log.exists():
         await asyncio.to_thread(_check_root_is_new, config)
     head = await log.open(os.urandom(16))
+    if (permit := data_dir / CREATION_PERMIT_FILE).exists():
+        permit.unlink()
     return head, Continuity.SAME if last_seen is None else await check_continuity(last_seen, log)
 
 
 def _check_root_is_new(config: ControllerConfig) -> None:
-    """Raises `LogLost` if a root that has neither a log nor a last seen head has left backups.
+    """Raises `LogLost` unless `init` or `bootstrap` has just prepared a root that has no log, and it has no backups.
 
-    Such a root has lost its volumes but not its keys, as can happen in Kubernetes. If it started, backups of the empty
-    fleet would also replace the good ones.
+    A root that has lost its volumes but not its keys, as can happen in Kubernetes, looks like a new one otherwise. If
+    it started, backups of the empty fleet would also replace the good ones.
     """
-    directory, identity = Path(config.backup.directory), config.controller
-    if newest := max(directory.glob(f"{file_name_pattern(identity.id, identity.replica)}*"), default=None):
+    directory, identity = config.backup.directory, config.controller
+    backups = Path(directory).glob(f"{file_name_pattern(identity.id, identity.replica)}*") if directory else ()
+    if newest := max(backups, default=None):
         raise LogLost(
             f"the configured store has no log, but this controller has run before and created the backup {newest}. "
             "Recover the store and data_dir, or restore a backup with `souverix-controller restore`. To start with an "
             f"empty fleet instead, move the backups out of {directory}"
+        )
+    # `init` leaves the first join token, which the root deletes as soon as it is in the log.
+    if not any((identity.data_dir / name).exists() for name in (CREATION_PERMIT_FILE, tokens.FIRST_FILE)):
+        raise LogLost(
+            "the configured store has no log, and there is no parent controller to recover it from. If this root has "
+            "run before, check [log] and data_dir, or restore a backup with `souverix-controller restore FILE --config "
+            "CONFIG`. Only for a new federation, run `souverix-controller bootstrap --config CONFIG` once"
         )
 
 

@@ -93,6 +93,7 @@ def test_a_sqlite_backup_is_restored_to_etcd_but_never_over_another_log(tmp_path
         assert "commits newer than the backup, so only missing files were restored" in run_controller(*command).out
 
         shutil.rmtree(federation.data_dir("global"))
+        run_controller("bootstrap", "--config", federation.config_path("global"))
         federation.start_all()
         federation.stop()
         assert "a different event log with" in run_controller(*command, code=1).err

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from controller.main import EXIT_CONFIG
+from controller.replica.continuity import permit_log_creation
 from souverix.trust.identity import Kind
 from tests.support.processes import forked_programs
 from tools.lab.federation import LocalFederation
@@ -73,7 +74,8 @@ def test_controller_check_rejects_the_same_errors_as_startup(federation: LocalFe
         assert (checked.returncode, cause in checked.stderr) == (EXIT_CONFIG, True), checked
         started = controller(federation, old, new, "run")
         assert (started.returncode != 0, cause in started.stderr) == (True, True), started
-        shutil.rmtree(federation.data_dir(ROOT), ignore_errors=True)
+        shutil.rmtree(federation.data_dir(ROOT))
+        permit_log_creation(federation.data_dir(ROOT))
 
 
 def test_check_is_read_only_and_compares_configuration_with_the_log(federation: LocalFederation) -> None:
@@ -98,7 +100,6 @@ def test_check_is_read_only_and_compares_configuration_with_the_log(federation: 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can take another user's rights")
 def test_check_run_as_root_uses_the_service_permissions(federation: LocalFederation) -> None:
-    federation.data_dir(ROOT).mkdir()
     for path in (federation.directory, *federation.directory.rglob("*")):
         os.chown(path, NOBODY, NOBODY)
     assert "loaded as user nobody" in controller(federation).stdout

@@ -16,6 +16,7 @@ from controller.app import run_replica
 from controller.config.sections import ControllerConfig, ControllerSection, ListenSection, LogSection, TrustSection
 from controller.pki.signing import Ed25519Signer
 from controller.replica import log_freshness
+from controller.replica.continuity import permit_log_creation
 from controller.replica.genesis import create_genesis
 from controller.rpc import health
 from souverix.v1 import domain_pb2, node_pb2, policy_pb2
@@ -112,6 +113,7 @@ async def test_disconnected_replica_reports_staleness_and_rejects_current_reads(
     signer.save(tmp_path / "key.pem")
     genesis = create_genesis(root, signer, "global-control", "global")
     (tmp_path / "genesis.bin").write_bytes(genesis.SerializeToString())
+    permit_log_creation(tmp_path / "r1")
     async with TcpProxy("127.0.0.1", etcd.port) as link, replica(tmp_path, "r1", etcd.endpoint, root) as leader:
         async with asyncio.timeout(DEADLINE_S):
             while True:

@@ -10,6 +10,7 @@ from typing import Any
 import tomlkit
 
 from controller.pki.signing import Ed25519Signer
+from controller.replica.continuity import permit_log_creation
 from controller.replica.genesis import create_genesis
 from souverix.trust.certificates import to_der
 from souverix.trust.identity import Kind
@@ -235,6 +236,8 @@ class LocalLayout:
                 self.host_dir(plan.domain, replica).mkdir()
                 self.config_path(plan.domain, replica).write_text(tomlkit.dumps(self._config(plan, replica)))
                 self._apply_plan(plan, replica)
+        for replica in range(1, root.replicas + 1):  # Any of them may start first.
+            permit_log_creation(self.data_dir(root.domain, replica))
 
     @property
     def root_key(self) -> Path:

@@ -18,6 +18,8 @@ controller:
       kind: sqlite
   storage:
     size: 10Gi
+  backupStorage:
+    size: 10Gi
   resources:
     requests: {cpu: 100m, memory: 256Mi}
     limits: {memory: 1Gi}

@@ -12,6 +12,8 @@ controller:
       root_public_key: "0000000000000000000000000000000000000000000000000000000000000000"
     access:
       admins: ["user:alice"]
+  backupStorage:
+    size: 50Gi
 
 etcd:
   endpoints: ["etcd-1.example:2379", "etcd-2.example:2379", "etcd-3.example:2379"]

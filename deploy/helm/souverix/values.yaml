@@ -8,7 +8,7 @@ image:
 
 controller:
   replicas: 2                      # one leader; the other replicas are standbys
-  maintenance: false               # runs the pods without the controller, so that you can restore a backup in them
+  maintenance: false               # runs the pods without the controller, so that you can restore or bootstrap it
   # Keep this Secret unchanged after `federation change-key`, because the storage key is derived from it.
   keySecret: ""                    # required: a Secret with signing-key.pem, plus genesis.bin for the root domain
   # Set exactly one of these two Secrets:
@@ -38,8 +38,9 @@ controller:
     size: 20Gi
     className: ""                  # defaults to the cluster's default StorageClass
   backupStorage:                   # per-replica volume for scheduled backups
-    size: ""                       # if empty, scheduled backups are disabled
+    size: ""                       # required for a new release, unless `disableBackups` is true
     className: ""                  # preferably in a different failure domain than `storage`
+  disableBackups: false            # accepts that a new release has no scheduled backups
   sharedStorage:                   # volume for the event log archive, shared by all replicas
     size: ""                       # if empty, each replica stores its own archive in `storage`
     className: ""

@@ -157,7 +157,7 @@ def test_restore_gives_the_service_ownership_of_the_data_and_prints_its_unit(
     unit = {"LoadState": "loaded", "User": SERVICE.pw_name}
     monkeypatch.setattr("souverix.diagnosis.service._read_unit_properties", lambda _: unit)
     monkeypatch.setattr("souverix.diagnosis.service.SETTINGS_DIRECTORY", root / "etc")
-    monkeypatch.setattr(restore, "DATA_ROOT", root / "lib")
+    monkeypatch.setattr("controller.install.host.DATA_ROOT", root / "lib")
     [key] = (root / "offline").glob("backup-key*")
     words = [root / "backup", "--config", settings, "--key-file", key]
     restored = CliRunner().invoke(restore.restore_command, list(map(str, words)))

@@ -64,7 +64,6 @@ def test_unreadable_log_exits_with_an_error_message(
     root_layout: LocalFederation, start_process: ProcessStarter
 ) -> None:
     directory = root_layout.data_dir("global")
-    directory.mkdir()
     DATA_FORMAT.mark(directory)
     (directory / "log.sqlite").write_bytes(b"no database at all, " * 500)
     process = start(start_process, root_layout)

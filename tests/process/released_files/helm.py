@@ -38,10 +38,10 @@ def read_yaml(file: Path) -> dict[str, Any]:
 
 
 def render(recording: Recording, helm: Path) -> dict[str, Any]:
-    """Returns the objects that each values file results in, without generated keys and the chart's version."""
+    """Returns the objects that an upgrade with each values file renders, without generated keys and versions."""
     results = {}
     for file in list_values_files(recording):
-        command = [helm, "template", "site", CHART, "--values", file, "--set=image.tag=pinned"]
+        command = [helm, "template", "site", CHART, "--is-upgrade", "--values", file, "--set=image.tag=pinned"]
         text = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
         results[file.name] = objects = {}
         for item in yaml.safe_load_all(text):

@@ -220,7 +220,9 @@ def test_chart_pod_serves_and_creates_backups_under_any_user_id(machine: Machine
 
     pod = made["StatefulSet"]["spec"]["template"]["spec"]
     (init_container,), (main_container,) = pod["initContainers"], pod["containers"]
-    for mode, container in (("--rm", init_container), ("--detach", main_container)):
+    bootstrap = {"name": "bootstrap", "command": ["souverix-controller", "bootstrap"]}
+    steps = (("--rm", init_container), ("--rm", main_container | bootstrap), ("--detach", main_container))
+    for mode, container in steps:
         mounts = [
             f"--volume={volumes / mount['name']}:{mount['mountPath']}:{'ro' if mount.get('readOnly') else 'rw'}"
             for mount in container["volumeMounts"]

@@ -1,6 +1,7 @@
 """The Helm chart renders objects that a real API server accepts, and configuration that Souverix accepts."""
 
 import json
+import re
 import subprocess
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -175,6 +176,51 @@ def test_an_upgrade_cannot_change_the_log_kind(helm: Path, cluster: tuple[str, .
     assert b"log.kind cannot be changed" in changed.stderr
 
 
+def test_only_a_new_release_must_decide_on_backups(helm: Path, cluster: tuple[str, ...]) -> None:
+    release = ("no-backups", str(CHART), f"--values={EXAMPLES['root']}", "--set=controller.backupStorage.size=")
+    call(helm, "install", *release, "--set=controller.disableBackups=true", *cluster)
+    call(helm, "upgrade", *release, *cluster)
+
+
+def test_only_the_first_installation_of_a_genesis_bootstraps_a_root(
+    helm: Path, cluster: tuple[str, ...], tmp_path: Path
+) -> None:
+    (tmp_path / "templates").mkdir()
+    (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: keys, version: 1.0.0}")
+
+    def store_genesis(genesis: str) -> None:
+        secret = {"kind": "Secret", "metadata": {"name": "hq-keys"}, "stringData": {"genesis.bin": genesis}}
+        (tmp_path / "templates/keys.yaml").write_text(yaml.safe_dump({"apiVersion": "v1", **secret}))
+        call(helm, "upgrade", "--install", "hq-keys", tmp_path, *cluster)
+
+    def deploy(verb: str, *options: str) -> list[str]:
+        """Returns the deadlines of the bootstrap containers."""
+        values = (f"--values={EXAMPLES['root']}", "--set=controller.keySecret=hq-keys")
+        call(helm, verb, "hq", CHART, *values, *options, *cluster)
+        return re.findall(
+            r"-ge (\d+) \|\|\s+souverix-controller bootstrap", call(helm, "get", "manifest", "hq", *cluster)
+        )
+
+    def reinstall(*options: str) -> list[str]:
+        call(helm, "uninstall", "hq", *cluster)
+        return deploy("install", *options)
+
+    store_genesis("first")
+    [deadline] = deploy("install")
+    assert deploy("upgrade") == [deadline]
+
+    # A restore installs the release in maintenance mode.
+    store_genesis("restored")
+    assert reinstall("--set=controller.maintenance=true") == deploy("upgrade", "--reset-values") == reinstall() == []
+
+    store_genesis("upgraded")
+    assert deploy("upgrade") == reinstall() == []
+
+    store_genesis("new")
+    assert reinstall()
+    assert "initContainers" not in objects(helm, "root")["StatefulSet", "x-controller"]["spec"]["template"]["spec"]
+
+
 def secrets_in(manifest: str) -> list[str]:
     return [
         json.dumps(document["data"], sort_keys=True)
@@ -196,6 +242,8 @@ def secrets_in(manifest: str) -> list[str]:
         ("region", "controller.settings.controller.id=A_1", "controller/id"),
         ("region", "console.settings.public_url=console.example", "public_url"),
         ("region", "controller.replica=3", "replica"),
+        ("root", "controller.backupStorage.size=", "set controller.disableBackups to true"),
+        ("root", "controller.disableBackups=true", "but not both"),
     ],
 )
 def test_invalid_values_are_reported(helm: Path, example: str, setting: str, expected_text: str) -> None:

@@ -76,6 +76,7 @@ class Release:
                 "serverName": SERVER_NAMES[self._domain],
                 "replicas": replicas,
                 "maintenance": maintenance,
+                "disableBackups": True,
                 "settings": self.settings,
             },
             "etcd": {"endpoints": [f"127.0.0.1:{self._etcd_port}"], "tlsSecret": "etcd"},
@@ -256,6 +257,8 @@ def test_a_root_release_gets_new_keys_although_its_secrets_keep_the_stolen_ones(
 ) -> None:
     root = create_root(tmp_path, start_process)
     first, second = root.pods
+    root.start(maintenance=True, replicas=1)
+    root.follow_guide("bootstrap-a-root-release", first)
     root.start(replicas=1)
     eventually(lambda: root.ctl("create", "policy", "global/before", "--config=app:before=1"))
     root.ctl("backup", "create", "--out", tmp_path / "global.backup")

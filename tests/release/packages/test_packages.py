@@ -203,6 +203,7 @@ def start_fleet(machine: Machine) -> None:
     root = machine.run("sh", "-c", f"cd /etc/souverix && souverix-controller genesis {genesis}").strip()
     machine.run("chown", "souverix:", "/etc/souverix/zone.pem", "/etc/souverix/genesis.bin")
     machine.write("/etc/souverix/zone.toml", CONTROLLER.format(root=root, address=ADDRESS))
+    machine.run("souverix-controller", "bootstrap", "--config", "/etc/souverix/zone.toml")
     machine.write("/etc/souverix/node.toml", AGENT)
     machine.run("systemctl", "enable", "--now", *SERVICES)
 

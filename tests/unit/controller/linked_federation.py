@@ -19,6 +19,7 @@ from controller.config.sections import (
     TrustSection,
 )
 from controller.pki.signing import Ed25519Signer
+from controller.replica.continuity import permit_log_creation
 from controller.replica.genesis import create_genesis
 from controller.scheduling.tasks import cancel_and_wait
 from federation.sync.handshake import VERSIONS
@@ -88,6 +89,7 @@ class ControllerTree:
         if not parent:
             signed = create_genesis(self.root, signer, controller, domain)
             genesis.write_bytes(signed.SerializeToString())
+            permit_log_creation(directory)
         config = ControllerConfig(
             ControllerSection(controller, domain, directory),
             TrustSection(self.root.public_key.hex(), directory / "key.pem", "" if parent else str(genesis)),

@@ -1,6 +1,7 @@
 """Tests controller startup errors and shutdown."""
 
 import asyncio
+import shutil
 from collections.abc import Callable
 from typing import Any
 from unittest.mock import patch
@@ -71,6 +72,7 @@ def genesis_of_another_domain(federation: LocalFederation) -> str:
 
 
 def data_dir_that_is_a_file(federation: LocalFederation) -> str:
+    shutil.rmtree(federation.data_dir("global"))
     federation.data_dir("global").write_text("in the way")
     return "controller.data_dir"
 

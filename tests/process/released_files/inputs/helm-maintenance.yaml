@@ -2,6 +2,7 @@
 
 controller:
   maintenance: true
+  disableBackups: true
   keySecret: global-keys
   tlsSecret: global-tls
   serverName: global.fleet.example

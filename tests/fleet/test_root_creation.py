@@ -1,0 +1,55 @@
+"""A root controller creates its event log only once, after an explicit step."""
+
+import shutil
+
+import pytest
+
+from controller.eventlog.errors import LogLost
+from tests.fleet.fleet import Controller, Fleet
+
+
+def lose_everything_but_the_keys(root: Controller) -> None:
+    """In Kubernetes, the keys and the administrators' names survive outside the volumes."""
+    root.configure({"access.admins": ["user:alice", "user:bob"]})
+    root.stop()
+    for path in root.data_dir.iterdir():
+        if path.name not in ("keys", "format"):
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+
+
+def test_a_root_that_has_lost_its_volumes_starts_only_after_a_restore(fleet: Fleet) -> None:
+    root, bob, backup = fleet.root, fleet.add_user("bob"), fleet.directory / "global.backup"
+    root.ctl("pki revoke user:bob --domain global --reason stolen")
+    root.ctl("backup create --out", backup)
+    lose_everything_but_the_keys(root)
+
+    for _ in range(2):  # A supervisor restarts it.
+        with pytest.raises(LogLost, match="souverix-controller restore"):
+            root.start()
+
+    root.run("restore", backup, "--key-file", fleet.offline_dir / "backup-key.txt", "--config", root.settings_file)
+    root.start()
+    assert "revoked" in root.ctl("create node n1", user=bob, code=None).err
+
+
+def test_bootstrap_permits_one_log(fleet: Fleet) -> None:
+    root = fleet.root
+    lose_everything_but_the_keys(root)
+
+    root.run("bootstrap", "--config", root.settings_file)
+    root.start()
+    fleet.advance(seconds=5)
+    root.ctl("create node n1")
+    root.stop()
+    assert "nothing was changed" in root.run("bootstrap", "--config", root.settings_file).out
+
+    for file in (*root.data_dir.glob("log.sqlite*"), root.data_dir / "last_seen_head.json"):
+        file.unlink()
+    with pytest.raises(LogLost, match="souverix-controller bootstrap"):
+        root.start()
+
+
+def test_a_child_is_never_bootstrapped(fleet: Fleet) -> None:
+    zone = fleet.add_controller("zone")
+
+    assert "has a parent" in zone.run("bootstrap", "--config", zone.settings_file, code=1).err
