@@ -138,7 +138,7 @@ class CertificateAuthenticator:
         self._calls = ActiveCalls(now, self._recheck_client)
         #: Additional checks that run on every authentication and recheck. A check fails by raising `ClientRejected`.
         self.checks: list[Callable[[ClientIdentity], None]] = []
-        #: Called when one of `checks` rejects a client that has a valid certificate, or a caller's CA is withdrawn.
+        #: Called when one of `checks` rejects a client that has a valid certificate, or its CA is withdrawn or unknown.
         self.on_rejection: list[Callable[[Identity, ClientRejected], None]] = []
         #: Called after CAs or revocations change, possibly before all active RPCs have been rechecked.
         self.on_recheck: list[Callable[[], None]] = []
@@ -159,7 +159,7 @@ class CertificateAuthenticator:
         try:
             client = self._verify_cached(peer_certificates[0])
         except ClientRejected as rejection:
-            if rejection.reason == Reason.WITHDRAWN.value:
+            if rejection.reason in (Reason.WITHDRAWN.value, Reason.UNKNOWN_ISSUER.value):
                 self._report(certificate_identity(parse_pem(peer_certificates[0])[0]), rejection)
             raise
         if client.identity.kind is Kind.CONTROLLER:

@@ -47,7 +47,9 @@ from souverix.trust.ca import IssuingCa
 from souverix.trust.certificates import fingerprint, parse_pem
 from souverix.trust.files import write_file
 from souverix.trust.keys import EncryptionKey, NamedKey, is_signed_by_tls_key, read_encryption_key, to_pem
+from souverix.v1.build_pb2 import Build
 from souverix.v1.trust_pb2 import TrustBundle
+from souverix.version import FEATURE_LEVEL, VERSION
 
 #: Listeners without a command-line option. They use the same ports as on the leader.
 _OTHER_LISTENERS = (("listen", "user_address"), ("listen", "health_address"), ("telemetry", "prometheus_address"))
@@ -78,6 +80,7 @@ def join_as_replica(
         request = join_pb2.JoinReplicaRequest(
             token=token.secret,
             recipient_public_key=key.public_key().public_bytes_raw(),
+            build=Build(version=VERSION, feature_level=FEATURE_LEVEL),
             host=installation.host,
             port=installation.port,
             enrollment_port=installation.enrollment_port,

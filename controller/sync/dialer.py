@@ -13,10 +13,13 @@ import grpc
 
 from controller.auth.key_proofs import create_proof
 from controller.config.sections import ParentSection
+from controller.eventlog.errors import LogError
 from controller.fleet.attention.signals import RetirementNotice, UnknownToParent
+from controller.replica.durable_record import DurableRecord
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
+from controller.sync import revocation_notice
 from controller.sync.driver import SessionDriver, wall_ms
 from controller.sync.links import Links
 from controller.sync.log_search import search_log
@@ -101,6 +104,8 @@ class ParentDialer:
         self._strategy_changed = asyncio.Event()
         self._notice: RetirementNotice | None = None
         self._rejection: UnknownToParent | None = None
+        #: A copy of the stored revocation notice.
+        self._revocation = ""
         links.dial_now = self._dial_now.set
         #: Set when a newer certificate than the one in use is available.
         self._renewed = asyncio.Event()
@@ -110,6 +115,8 @@ class ParentDialer:
     async def run(self, journal: Journal) -> None:
         """Maintains the link until cancelled. Runs as a leader task."""
         await self._addresses.load()
+        with contextlib.suppress(LogError):  # The next rejection would repeat the notice.
+            self._revocation = await revocation_notice.read_notice(self._replica.log)
         self._leader_since_s, self._strategy = time.monotonic(), get_effective_sync_strategy(self._replica)
         with self._replica.changes.listen(self._update_strategy):
             async with self._dialer, self._contact_dialer:
@@ -122,9 +129,15 @@ class ParentDialer:
         return [self._notice] if self._notice is not None else []
 
     def rejections(self) -> list[UnknownToParent]:
-        """Returns the parent's current "unknown controller" rejection or, without one, a grant that is overdue."""
+        """Returns the parent's current rejection of this controller or, without one, a grant that is overdue."""
         if self._links.link_up(self._parent.controller):
             return []
+        if self._revocation:
+            message = (
+                f"{self._parent.controller} rejects this controller: {self._revocation}. Its writes have no effect "
+                "upstream, and it admits no controllers. Replace it, starting at the parent"
+            )
+            return [UnknownToParent(message, revocation_notice.format_replace_command(self._replica))]
         if self._rejection is not None:
             return [self._rejection]
         if time.monotonic() - self._leader_since_s < FIRST_SYNC_WITHIN_S:
@@ -146,6 +159,19 @@ class ParentDialer:
         if self._notice is None:
             _log.error("the parent reports that this domain is retired", extra={"reason": message})
         self._notice = RetirementNotice(message.removeprefix(_CLOSED_BY_PEER_PREFIX))
+
+    async def _store_revocation(self, journal: Journal, notice: str) -> None:
+        """Stores the parent's notice that this controller is revoked. An empty notice withdraws the last one."""
+        notice = notice[: revocation_notice.MAX_NOTICE_CHARS]
+        if notice != self._revocation:
+            await DurableRecord(self._replica.log, journal, revocation_notice.RECORD_NAME).store(notice.encode())
+            self._revocation = notice
+
+    async def _on_accepted(self, journal: Journal, dialer: dial.Dialer, driver: SessionDriver) -> None:
+        """Once the leader has accepted the session, closes the other attempts and withdraws any revocation notice."""
+        await driver.live.wait()
+        await dialer.close()
+        await self._store_revocation(journal, "")
 
     async def _maintain_link(self, journal: Journal) -> None:
         attempt = 0
@@ -207,7 +233,8 @@ class ParentDialer:
         credentials = credential_source.current if credential_source is not None else None
         self._renewed.clear()
         driver = self._create_driver(journal, strategy)
-        return _SessionAttempt(driver, spawn(self._run_session(driver, strategy, credentials), on_failure=None))
+        session = self._run_session(journal, driver, strategy, credentials)
+        return _SessionAttempt(driver, spawn(session, on_failure=None))
 
     async def _switch_certificate(
         self, current_attempt: _SessionAttempt, journal: Journal, strategy: EffectiveSyncStrategy
@@ -262,7 +289,7 @@ class ParentDialer:
         return SessionDriver(self._replica, journal, session, self._links, self._parent.addresses[0])
 
     async def _run_session(
-        self, driver: SessionDriver, strategy: EffectiveSyncStrategy, credentials: Credentials | None
+        self, journal: Journal, driver: SessionDriver, strategy: EffectiveSyncStrategy, credentials: Credentials | None
     ) -> _SessionEnd:
         # The parent's expected server name is derived from this controller's certificate, one domain level up.
         tls, proofs, signer = None, [], self._replica.signer
@@ -286,6 +313,7 @@ class ParentDialer:
         close = Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "the link was closed")
         started_s = time.monotonic()
         leader_hints: list[str] = []
+        revocations: list[str] = []
         has_untried_route = is_between_contacts = False
         is_opportunistic = strategy.mode == authority_pb2.SYNC_MODE_OPPORTUNISTIC
         dialer = self._contact_dialer if is_opportunistic else self._dialer
@@ -295,13 +323,15 @@ class ParentDialer:
                 driver.address, started_s = connection.route.address, time.monotonic()
                 call = sync_pb2_grpc.SyncServiceStub(connection.channel).Connect(metadata=tuple(proofs))
                 sender_task = spawn(_send_frames(call, driver), on_failure=driver.abort)
-                cleanup_task = spawn(_close_other_attempts(dialer, driver), on_failure=None)
+                cleanup_task = spawn(self._on_accepted(journal, dialer, driver), on_failure=None)
                 try:
                     with self._replica.changes.listen(close_if_outdated):
-                        close = await driver.run(_receive_frames(call, leader_hints))
+                        close = await driver.run(_receive_frames(call, leader_hints, revocations))
                 finally:
                     await cancel_and_wait(sender_task, cleanup_task)
                     call.cancel()
+                if revocations:
+                    await self._store_revocation(journal, revocations[0])
                 if close.reason == sync_pb2.GOODBYE_REASON_UNKNOWN_PEER and close.message.startswith(
                     _CLOSED_BY_PEER_PREFIX
                 ):
@@ -419,12 +449,6 @@ def _compute_retry_delay_ms(strategy: EffectiveSyncStrategy, attempt: int, retry
     return retry_after_ms or Backoff().delay_ms(attempt, jitter)
 
 
-async def _close_other_attempts(dialer: dial.Dialer, driver: SessionDriver) -> None:
-    """Closes the attempts to the parent's other replicas once the leader has accepted the session."""
-    await driver.live.wait()
-    await dialer.close()
-
-
 async def _send_frames(
     call: grpc.aio.StreamStreamCall[sync_pb2.ConnectRequest, sync_pb2.ConnectResponse], driver: SessionDriver
 ) -> None:
@@ -437,9 +461,14 @@ async def _send_frames(
 
 
 async def _receive_frames(
-    call: grpc.aio.StreamStreamCall[sync_pb2.ConnectRequest, sync_pb2.ConnectResponse], leader_hints: list[str]
+    call: grpc.aio.StreamStreamCall[sync_pb2.ConnectRequest, sync_pb2.ConnectResponse],
+    leader_hints: list[str],
+    revocations: list[str],
 ) -> AsyncIterator[sync_pb2.Frame]:
-    """Yields the frames received from the parent. Appends the leader address from a goodbye frame to `leader_hints`."""
+    """Yields the frames received from the parent.
+
+    Appends the leader address from a goodbye frame to `leader_hints`, and a rejection as revoked to `revocations`.
+    """
     try:
         while True:
             response = await call.read()
@@ -449,6 +478,8 @@ async def _receive_frames(
                 leader_hints.append(response.frame.goodbye.leader_address)
             yield response.frame
     except grpc.aio.AioRpcError as error:
+        if revocation_notice.is_revocation(get_error_reason(error), error.details() or ""):
+            revocations.append(error.details() or "")
         if (reason := _GOODBYE_REASONS.get(get_error_reason(error))) is None:
             raise ConnectionError(f"{error.code().name}: {error.details()}") from error
         yield sync_pb2.Frame(goodbye=sync_pb2.Goodbye(reason=reason, message=error.details()))

@@ -9,7 +9,7 @@ from controller.features.access.monitoring import CertificateExpiry, RevokedCall
 from controller.features.access.oidc_audiences import AudiencePublisher
 from controller.features.access.revocation_api import RevocationService
 from controller.features.access.revoked_writes import RevokedWritesMonitor
-from controller.fleet.attention.signals import CaKeySignal, CertificateSignal, RevokedUserWrites
+from controller.fleet.attention.signals import CaKeySignal, CertificateSignal, RevokedUserWrites, UnknownCaCaller
 from controller.fleet.revocation.entries import RevokedCaller
 from controller.pki.certificate_inventory import CertificateInventory
 from controller.pki.renewal import ControllerCertificateRenewer
@@ -49,3 +49,4 @@ def install(host: Host) -> None:
     monitor = RevokedCallerMonitor(replica.steady_clock.now_ms)
     authenticator.on_rejection.append(monitor.record)
     host.signals.provide(RevokedCaller, monitor.callers.recent)
+    host.signals.provide(UnknownCaCaller, monitor.list_unknown_ca_callers)

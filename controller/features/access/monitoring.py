@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 
 from controller.auth.active_calls import ClientRejected
-from controller.fleet.attention.signals import CertificateSignal
+from controller.fleet.attention.signals import CertificateSignal, UnknownCaCaller
 from controller.fleet.revocation.entries import RevokedCallers
 from controller.telemetry import catalogue
 from controller.telemetry.catalogue import GaugeValue
@@ -36,6 +36,11 @@ class RevokedCallerMonitor:
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self.callers = RevokedCallers(now_ms)
+        self._unknown_ca_callers = RevokedCallers(now_ms)
+
+    def list_unknown_ca_callers(self) -> list[UnknownCaCaller]:
+        """Returns the controllers that were recently rejected, because the log lacks their CA."""
+        return [UnknownCaCaller(each.domain, each.first_ms, each.last_ms) for each in self._unknown_ca_callers.recent()]
 
     def record(self, client: Identity, rejection: ClientRejected) -> None:
         """Records a rejected request if the client's certificate was revoked, its domain retired, or its host replaced.
@@ -50,3 +55,5 @@ class RevokedCallerMonitor:
             self.callers.record_rejection(
                 client.domain, client.principal, str(rejection), is_ca_withdrawn=is_former_host
             )
+        elif rejection.reason == Reason.UNKNOWN_ISSUER.value and client.kind is Kind.CONTROLLER:
+            self._unknown_ca_callers.record_rejection(client.domain, client.principal, str(rejection))

@@ -20,11 +20,13 @@ from controller.features.domains.api import (
 from controller.features.domains.governance import check_sync, write_domain
 from controller.fleet.replacement import has_used_keys, write_replacement
 from controller.fleet.skew.builds import publish_build, record_joined_build
+from controller.fleet.skew_admission import require_override
 from controller.fleet.trust import DomainTrust, read_domain_trust, trust_key, trust_on_path
 from controller.fleet.twin.domain import check_domain
 from controller.pki.ca_files import TreePosition, check_position
 from controller.pki.signing import check_public_key
 from controller.replica.children import build_child_declaration, check_child_level, id_conflict_reason
+from controller.replica.data_levels import find_join_skew
 from controller.replica.declared_children import check_can_attach, choose_level, is_declared_child, write_attachment
 from controller.replica.node_rules import NEW_ID_HINT, OPERATE, check_autonomy
 from controller.replica.replica import Replica
@@ -32,6 +34,7 @@ from controller.replica.writes import WriteContext
 from controller.rpc.services import ServicePart
 from controller.scheduling.steady_clock import utc_now
 from controller.sync.pending_grants import PendingGrants, require_no_lost_child
+from controller.sync.revocation_notice import require_not_revoked
 from federation.errors import AlreadyExists, InvalidField, NotFound, WrongState
 from federation.events.chain import compute_key_id
 from federation.limits.values import check_id, check_text
@@ -62,7 +65,8 @@ class ChildRegistration(ServicePart):
         """Registers a child controller, or confirms that it is already registered.
 
         Raises `InvalidWrite` for an invalid request, `NotFound` for an unknown parent, `AlreadyExists` if an ID is in
-        use or the request does not match the registered child, and `WrongState` for a revoked key.
+        use or the request does not match the registered child, `WrongState` for a revoked key or parent, and
+        `VersionSkew` if the child is too old for the data that it would receive.
         """
         # Store the default in the request, which may be forwarded to another domain's controller.
         request.spec.parent = request.spec.parent or self._own_domain
@@ -74,8 +78,15 @@ class ChildRegistration(ServicePart):
                 raise NotFound(f"{parent} has no child {domain} with the controller {child.controller}", domain=domain)
             # Also check before forwarding, because an upstream controller knows more IDs than the parent.
             self._check_ids_are_free(child)
+        skew_details: dict[str, str] = {}
+        if request.replace or not self._is_registered(child):
+            await require_not_revoked(self._replica)
+            build = Build(feature_level=request.feature_level)
+            if request.feature_level and (skew := await find_join_skew(self._replica, domain, parent, build)):
+                skew_details = require_override([skew], has_override=caller.allows_version_skew)
 
         def decide(context: WriteContext) -> None:
+            context.add_audit_details(skew_details)
             if self._is_registered(child):
                 if request.replace and not has_used_keys(context.proposal, domain, child.public_key, None):
                     caller.require_restore_proof("replace a child controller")

@@ -15,11 +15,11 @@ from google.protobuf.message import Message
 
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
-from controller.features.enrollment.child_tokens import decrypt_record, encrypt_record
 from controller.features.enrollment.children import check_can_delegate
 from controller.features.enrollment.replacement import find_replacement_blocker
 from controller.features.enrollment.replicas import require_shared_etcd
-from controller.features.enrollment.token_validity import is_orphaned, predates_revocation, required_role
+from controller.features.enrollment.token_encryption import decrypt_record, encrypt_record
+from controller.features.enrollment.token_validity import predates_revocation, required_role, why_orphaned
 from controller.fleet.awaiting_domains import describe_join
 from controller.fleet.enrollment import enrollments, tokens
 from controller.fleet.enrollment.enrollments import EnrollmentIndex
@@ -42,6 +42,7 @@ from controller.rpc.writes import generate_id
 from controller.scheduling.sliced_scan import iter_in_slices, sort_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.pending_grants import PendingGrants, require_no_lost_child
+from controller.sync.revocation_notice import require_not_revoked
 from federation.errors import AlreadyExists, InvalidField, NotFound, WrongState
 from federation.events.aspects import ENROLLMENT, JOIN_TOKEN
 from federation.events.identifiers import get_controller_id_for_domain
@@ -148,6 +149,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         if spec.kind == enrollment_pb2.ENROLLMENT_KIND_CONTROLLER:
             # Check before forwarding, because an upstream controller knows more domain IDs than the parent does.
             self._check_child_id(spec, domain)
+            await require_not_revoked(self._replica)
         elif spec.node:
             check_not_retired(self._state, f"nodes/{spec.node}", domain)
         if spec.kind not in enrollments.KINDS:
@@ -206,6 +208,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
                 create_time=timestamp(now_ms),
                 needs_role=authorizer.enforced and authorizer.allows(required_role(spec), caller, domain),
                 create_groups=caller.groups,
+                creator_certificate=caller.certificate,
                 incarnation=restored_incarnation(context.proposal, domain),
             )
             record.spec.expire_time.CopyFrom(timestamp(_expiry_ms(request.spec, now_ms)))
@@ -263,7 +266,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
             resource.spec.CopyFrom(decrypted_record.spec)
             resource.used_by = decrypted_record.used_by
         resource.state = tokens.evaluate_state(record, wall_clock_ms())
-        if resource.domain == self._own_domain and is_orphaned(self._replica.authorizer, record, resource.domain):
+        if resource.domain == self._own_domain and why_orphaned(self._replica, record):
             resource.state = enrollment_pb2.JOIN_TOKEN_STATE_REVOKED
         is_open = resource.state == enrollment_pb2.JOIN_TOKEN_STATE_OPEN
         if is_open and (
@@ -283,9 +286,8 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         For a child controller's token, the child's details are added to the audit entry and encrypted in the record.
         """
         spec = record.spec
-        if spec.kind != enrollment_pb2.ENROLLMENT_KIND_CONTROLLER:
-            return record
-        context.add_audit_details({"child": spec.name, "replace": str(spec.replace).lower()})
+        if spec.kind == enrollment_pb2.ENROLLMENT_KIND_CONTROLLER:
+            context.add_audit_details({"child": spec.name, "replace": str(spec.replace).lower()})
         if spec.level:
             context.add_audit_details({"level": enum_field_name(spec, "level")})
         return encrypt_record(record, self._replica.signer)

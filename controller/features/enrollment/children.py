@@ -7,9 +7,9 @@ from functools import partial
 from cryptography import x509
 
 from controller.auth.client_identity import CertificateAuthenticator
-from controller.features.enrollment.child_tokens import decrypt_record, encrypt_record
 from controller.features.enrollment.renewal import parse_csr_key
 from controller.features.enrollment.replacement import build_key_loss_report, write_controller_replacement
+from controller.features.enrollment.token_encryption import decrypt_record, encrypt_record
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import CaUnavailable, EnrollmentRejected
@@ -20,12 +20,14 @@ from controller.pki.issuing import Issuer
 from controller.pki.root_of_trust import read_root_chain
 from controller.pki.signing import check_public_key
 from controller.replica.children import build_child_declaration, get_child_controllers, id_conflict_reason
+from controller.replica.data_levels import find_join_skew
 from controller.replica.declared_children import choose_level, is_declared_child, write_attachment
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.lost_domains import lost_id_conflict_reason, require_known_domain_ids
 from controller.replica.replica import Replica
 from controller.sync.links import Links
 from controller.sync.pending_grants import require_no_lost_child
+from controller.sync.revocation_notice import require_not_revoked
 from federation.errors import AlreadyExists, WrongState
 from federation.events.aspects import JOIN_TOKEN, KEY_GRANT
 from federation.events.chain import compute_key_id
@@ -60,8 +62,8 @@ class ChildJoinHandler:
     async def admit(self, request: join_pb2.JoinControllerRequest, source: str) -> join_pb2.JoinControllerResponse:
         """Admits a child controller and returns a signed grant with its CA certificate and trust anchors.
 
-        Raises `EnrollmentRejected`, `InRecoveryMode`, `InvalidField` or a journal error if the child cannot be
-        admitted.
+        Raises `EnrollmentRejected`, `InRecoveryMode`, `RevokedByParent`, `VersionSkew`, `InvalidField` or a journal
+        error if the child cannot be admitted.
         """
         token, key = tokens.parse_token(request.token), parse_csr_key(request.request)
         check_public_key("signing_key", request.signing_key)
@@ -70,6 +72,9 @@ class ChildJoinHandler:
         journal = self._replica.journal()
         # Authenticate the token first, so that an unauthenticated client cannot trigger the reads below.
         spec = self._read_token(self._replica.state, token).spec
+        await require_not_revoked(self._replica)
+        build = request.build if request.HasField("build") else FIRST_BUILD
+        skew = await find_join_skew(self._replica, spec.name, self._own_domain, build)
         replacement = await build_key_loss_report(self._replica, spec.name) if spec.replace else None
         config = self._replica.config
         root_chain = await asyncio.to_thread(read_root_chain, config.trust)
@@ -93,9 +98,10 @@ class ChildJoinHandler:
             record, is_retry = tokens.redeem(self._read_token(proposal, token), token, key_hash, proposal.wall_ms)
             if is_retry:
                 self._require_active_child(record, request.signing_key)
+            elif skew is not None:
+                raise skew
             else:
                 self._use_token(proposal, token, record, key, request.signing_key, source)
-                build = request.build if request.HasField("build") else FIRST_BUILD
                 record_joined_build(proposal, spec.name, build, principal=f"token:{token.id}")
                 # The child's first sync then includes this controller's build, without which the child cannot stamp.
                 publish_build(proposal, self._replica.controller_build)

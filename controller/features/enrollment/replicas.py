@@ -19,9 +19,11 @@ from controller.features.backup.builder import BackupBuilder, BackupSources
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import EnrollmentRejected
+from controller.fleet.skew.builds import FIRST_BUILD
 from controller.fleet.state_view import StateView
 from controller.pki.issuing import Issuer
 from controller.replica.configured_log import read_membership
+from controller.replica.data_levels import find_join_skew
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -108,12 +110,16 @@ class ReplicaJoinHandler:
             EnrollmentRejected: If the token is invalid, or the replica's ID or address is in use.
             InvalidField: If the request is malformed.
             WrongState: If the controller cannot have another replica.
+            VersionSkew: If the replica is too old for the controller's data.
             ServiceError: If another replica is joining, or the download is too slow.
             LogError: If the log store fails.
         """
         replica, journal = self._replica, self._replica.journal()
         record, is_retry = self._redeem(replica.state, request)
         new_replica, etcd = self._build_entry(request, record.spec.name), require_shared_etcd(replica)
+        build = request.build if request.HasField("build") else FIRST_BUILD
+        if skew := await find_join_skew(replica, self._own_domain, self._own_domain, build):
+            raise skew
         if self._slot is not None and time.monotonic() < self._slot.deadline_s:
             raise _busy_error("another replica is joining")
         slot = self._slot = _JoinSlot()

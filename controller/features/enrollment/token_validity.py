@@ -1,13 +1,14 @@
-"""Invalidates a join token when its creator loses the required role, or its controller is restored or revoked."""
+"""Invalidates a join token when its creator is revoked or loses a role, or its controller is restored or revoked."""
 
 import hmac
 
-from controller.auth.authorizer import Authorizer
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
+from controller.features.enrollment.token_encryption import decrypt_record
 from controller.fleet import recovery
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import EnrollmentRejected
+from controller.fleet.revocation.issuers import is_revoked, was_revoked_since
 from controller.fleet.state_view import get_resource_name
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -27,14 +28,26 @@ def required_role(spec: enrollment_pb2.JoinTokenSpec) -> Role:
     return Role.FLEET_ADMIN if spec.kind in _FLEET_ADMIN_KINDS else Role.DOMAIN_ADMIN
 
 
-def is_orphaned(authorizer: Authorizer, record: tokens.Record, domain: str) -> bool:
-    """Returns whether the creator of an otherwise usable token has lost the required role."""
+def why_orphaned(replica: Replica, record: tokens.Record) -> str:
+    """Returns why the creator of an otherwise usable token of this controller no longer vouches for it, or ""."""
+    if not tokens.is_revocable(record, wall_clock_ms()):
+        return ""
     creator = Caller(record.create_principal, "", groups=tuple(record.create_groups))
-    return (
-        record.needs_role
-        and tokens.is_revocable(record, wall_clock_ms())
-        and not authorizer.allows(required_role(record.spec), creator, domain)
-    )
+    role = required_role(record.spec)
+    if record.needs_role and not replica.authorizer.allows(role, creator, replica.config.controller.domain):
+        return f"the token was created by {creator.principal}, who no longer has the {role.label} role"
+    if _is_creator_revoked(replica, record):
+        return f"the token was created by {creator.principal}, whose certificate was revoked"
+    return ""
+
+
+def _is_creator_revoked(replica: Replica, record: tokens.Record) -> bool:
+    state, decrypted_record = replica.state, decrypt_record(record, replica.signer)
+    if decrypted_record is not None and decrypted_record.HasField("creator_certificate"):
+        return is_revoked(state, decrypted_record.creator_certificate)
+    # Without the certificate, its issuer can be any domain whose users this controller accepts.
+    issuers = state.authority.get_path(replica.config.controller.domain) or ()
+    return any(was_revoked_since(state, each, record.create_principal, record.create_time.seconds) for each in issuers)
 
 
 def predates_revocation(state: FederationState, domain: str, subject: str) -> bool:
@@ -45,10 +58,7 @@ def predates_revocation(state: FederationState, domain: str, subject: str) -> bo
 
 
 def check_token_not_invalidated(replica: Replica, token: str) -> None:
-    """Raises `EnrollmentRejected` if a join token is malformed or has been implicitly revoked.
-
-    A token is implicitly revoked when its creator loses the required role, or the controller is restored or revoked.
-    """
+    """Raises `EnrollmentRejected` if a join token is malformed or has been implicitly revoked."""
     parsed_token, domain = tokens.parse_token(token), replica.config.controller.domain
     record = JOIN_TOKEN.read(replica.state, domain, parsed_token.subject)
     if record is None or not hmac.compare_digest(record.secret_hash, parsed_token.secret_hash):
@@ -60,12 +70,7 @@ def check_token_not_invalidated(replica: Replica, token: str) -> None:
         cause = f"the token was created before {replica.identity.controller} was revoked or rebuilt"
     elif not is_understood(record.spec):
         cause = f"the token has settings that {replica.identity.controller} is too old to enforce"
-    elif is_orphaned(replica.authorizer, record, domain):
-        cause = (
-            f"the token was created by {record.create_principal}, who no longer has the "
-            f"{required_role(record.spec).label} role"
-        )
-    else:
+    elif not (cause := why_orphaned(replica, record)):
         return
     raise EnrollmentRejected(
         "JOIN_TOKEN_REVOKED", f"{cause}; create a new token", subject=get_resource_name(domain, parsed_token.subject)

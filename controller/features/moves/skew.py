@@ -4,27 +4,16 @@ The moved domain and its new ancestors start to receive each other's events. The
 against their recipients at the time.
 """
 
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from controller.fleet.skew.builds import read_build
-from controller.fleet.skew.unknown_data import DIRECTIVE_ASPECTS
 from controller.fleet.skew_admission import build_incomplete_move_error, format_builds, require_override
-from controller.fleet.state_view import exists
-from controller.scheduling.sliced_scan import iter_in_slices
+from controller.replica.data_levels import find_data_level
 from federation.errors import VersionSkew
-from federation.events.aspects import DECLARED, EXISTENCE
-from federation.events.features import FIRST_LEVEL, PLACEHOLDER_ASPECTS, get_aspect_level, list_event_features
-from federation.state.scan import StateScan
+from federation.events.aspects import DECLARED
+from federation.events.features import FIRST_LEVEL, PLACEHOLDER_ASPECTS, get_aspect_level
 from federation.state.state import FederationState
-from federation.writes.move_copies import COPIED_KINDS
 from souverix.internal.v1.moves_pb2 import DomainMove
-from souverix.version import FEATURE_LEVEL
-
-#: Superseded revisions and past enrollments have no effect, and nobody can edit them.
-_CHECKED_KINDS: Final = sorted({*COPIED_KINDS, "jobs"} - {"revisions", "enrollments"})
-
-#: The lowest level that can understand a feature that this build does not know.
-_UNKNOWN_LEVEL: Final = FEATURE_LEVEL + 1
 
 
 class Transfer(NamedTuple):
@@ -42,7 +31,7 @@ async def find_transfers(state: FederationState, move: DomainMove) -> list[Trans
     tree = state.authority
     ancestors = [domain for domain in tree.get_path(move.parent) or () if not tree.is_within(move.source, domain)]
     recipients = {move.source: ancestors} | {domain: [move.source] for domain in ancestors}
-    return [Transfer(domain, recipients[domain], await _find_level(state, domain)) for domain in recipients]
+    return [Transfer(domain, recipients[domain], await find_data_level(state, domain)) for domain in recipients]
 
 
 def check_move_skew(
@@ -65,23 +54,6 @@ def check_move_skew(
         if error := _find_skew(state, transfer, "upgrade these controllers, or pass --allow-version-skew"):
             errors.append(error)
     return require_override(errors, has_override=has_override)
-
-
-async def _find_level(state: FederationState, domain: str) -> int:
-    """Returns the level that a domain's event types and resources other than nodes require."""
-    levels = {
-        _UNKNOWN_LEVEL if aspect in PLACEHOLDER_ASPECTS else get_aspect_level(aspect)
-        for aspect in DIRECTIVE_ASPECTS
-        if state.digests.has_values(domain, aspect)
-    }
-    subjects = [subject for kind in _CHECKED_KINDS for subject in state.iter_subjects(domain, kind)]
-    async for subject in iter_in_slices(subjects):
-        scan = StateScan(state)
-        aspects = scan.aspects(domain, subject)
-        if EXISTENCE not in aspects or exists(scan, domain, subject):
-            writes = (write for aspect in DIRECTIVE_ASPECTS.intersection(aspects) for write in aspects[aspect])
-            levels.update(feature.level or _UNKNOWN_LEVEL for write in writes for feature in list_event_features(write))
-    return max(levels, default=FIRST_LEVEL)
 
 
 def _find_core_level(state: FederationState, domain: str) -> int:

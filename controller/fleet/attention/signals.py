@@ -164,11 +164,21 @@ class RevokedUserWrites(NamedTuple):
     next_step: str
 
 
+class UnknownCaCaller(NamedTuple):
+    """A caller had a controller certificate from a CA that the federation's root vouches for, but the log lacks."""
+
+    domain: str
+    #: The times of the first and the latest call, in milliseconds since the epoch.
+    first_ms: int
+    last_ms: int
+
+
 class UnknownToParent(NamedTuple):
-    """The parent has rejected this controller as unknown, or has never sent its grant."""
+    """The parent has rejected this controller as unknown or revoked, or has never sent its grant."""
 
     #: The cause, and how to fix it.
     message: str
+    next_step: str = "souverixctl get peers"
 
 
 @dataclass(frozen=True, slots=True)

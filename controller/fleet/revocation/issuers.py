@@ -1,4 +1,4 @@
-"""Checks whether the certificate with which a user issued a command or created a job has since been revoked.
+"""Checks whether the certificate with which a user created a command, job or join token has since been revoked.
 
 Expired revocations still count, because a command can wait for longer than its issuer's certificate lasts. Renewing the
 certificate, its expiry and an ordinary CA rotation change nothing.
@@ -20,6 +20,14 @@ def is_revoked(state_view: StateView, certificate: IssuerCertificate) -> bool:
     entries = filter(None, (read_revocation(state_view, *key) for key in _iter_revocation_keys(certificate)))
     is_listed = any(_was_issued_before(certificate, entry.issued_before_s) for entry in entries)
     return is_listed or _has_compromised_ca(state_view, certificate)
+
+
+def was_revoked_since(state_view: StateView, domain: str, principal: str, time_s: int) -> bool:
+    """Returns whether a domain has revoked every certificate that a principal had at `time_s`, since the epoch."""
+    with contextlib.suppress(InvalidWrite):  # Not every principal has certificates.
+        entry = read_revocation(state_view, domain, identity_subject(principal))
+        return entry is not None and (entry.issued_before_s is None or time_s < entry.issued_before_s)
+    return False
 
 
 def is_covered_by(certificate: IssuerCertificate, domain: str, subject: str, issued_before_s: int | None) -> bool:

@@ -31,3 +31,12 @@ def test_commands_follow_the_rules(fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 
 def test_no_node_acts_on_a_withdrawn_change(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     run_contact_history(ContactWorld(fleet, monkeypatch), seed)
+
+
+def test_the_attention_queue_repairs_a_void_replacement(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World(fleet, monkeypatch)
+    world.partition("region")
+    world.revoke("region")
+    world.rebuild("zone-a")
+
+    world.quiesce()

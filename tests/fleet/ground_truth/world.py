@@ -79,8 +79,6 @@ class World:
         self._last_version = 1
         self.changes = ChangeChecker(self.truth, FIRST_HOMES, str(self._last_version))
         self._last_import_error = ""
-        #: The connected domains whose controllers were last replaced by a parent that had been revoked.
-        self._void_replacements: set[str] = set()
         share_logs_between_replicas(patch)
         region = fleet.add_controller("region", level="regional")
         self.controllers = {
@@ -399,13 +397,7 @@ class World:
         self.truth.revoked_children[domain].clear()
         self.truth.domains_with_losses.add(domain)
         self.backups.pop(domain, None)
-        self._void_replacements.discard(domain)
-        if domain != "island" and self._is_revoked(parent):
-            self._void_replacements.add(domain)
         controller.start()
-
-    def _is_revoked(self, domain: str) -> bool:
-        return domain in PARENTS and domain in self.truth.revoked_children[PARENTS[domain]]
 
     def _displace_nodes(self, domain: str) -> None:
         self.truth.displaced_nodes.update(
@@ -480,9 +472,6 @@ class World:
         for domain in PARENTS:
             if domain in _list_flagged_domains(self.controllers[domain], "grant-lost"):
                 self.rebuild(domain)
-        for domain in sorted(self._void_replacements):
-            if not self._is_revoked(PARENTS[domain]):
-                self.rebuild(domain)  # The procedure for a stolen region includes this step.
         for controller in self.controllers.values():
             # For example, a node was enrolled at its new controller before its move had arrived there.
             for item in list_attention_items(controller, "describe conflict"):

@@ -96,7 +96,7 @@ def check_rejected_grants(state: FederationState, domain: str, signals: Signals,
 
 @probe(leader_only=True)
 def probe_unknown_to_parent(context: ProbeContext) -> Iterator[Condition]:
-    """Yields a condition while the parent rejects this controller as unknown, or its grant is overdue."""
+    """Yields a condition while the parent rejects this controller as unknown or revoked, or its grant is overdue."""
     return check_unknown_to_parent(context.replica.state, context.domain, context.signals, context.now_ms)
 
 
@@ -110,7 +110,7 @@ def check_unknown_to_parent(state: FederationState, domain: str, signals: Signal
             Severity.HIGH,
             now_ms,
             signal.message + format_rebuild_advice(state, domain, signals),
-            "souverixctl get peers",
+            signal.next_step,
         )
 
 
