@@ -220,6 +220,28 @@ def test_a_node_does_not_wait_for_revisions_that_a_thief_invented(fleet: Fleet, 
         assert not moved.blocker
 
 
+def test_a_node_cannot_take_an_unverifiable_revision_out_of_a_stolen_zone(fleet: Fleet) -> None:
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    zone, sibling = fleet.add_controller("zone", region), fleet.add_controller("sibling", region)
+    zone.ctl("create node edge")
+    root.ctl("create policy region/app --config app:port=1 --soak-time 1s --yes")
+    fleet.advance(seconds=20)
+    invented = "999999-00000000"
+    forged = Assignment(pins={"domains/region/policies/app": invented}, revision_times_ms={invented: 2**62})
+    theft.commit(fleet, zone, lambda p: p.write("zone", NODE, NODE_ASSIGNMENT, forged, principal=""))
+    # The root is upstream of the policy, so it cannot tell a forged revision from one that is still on its way.
+    fleet.partition(region)
+    fleet.advance(seconds=60)
+
+    assert f"revision {invented}" in root.ctl("set placement edge --domain sibling", code=4).err
+
+    fleet.heal(region)
+    theft.revoke(fleet, zone)
+    root.ctl("set placement edge --domain sibling")
+    fleet.advance(seconds=20)
+    assert not Assignments(theft.replica_of(sibling).state, "sibling").read_node(NODE).blocker
+
+
 @pytest.mark.parametrize("is_air_gapped", [False, True])
 def test_a_full_stream_does_not_hold_back_other_streams(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch, is_air_gapped: bool

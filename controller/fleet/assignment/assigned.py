@@ -229,6 +229,8 @@ class Assignments:
         if _is_voided(committed_state(self.state_view), rollout, time_ms):
             return False
         history = self.histories.get(policy)
+        if history is not None and revision_id in history.orphan_ids:
+            return False
         if history is None or history.latest is None:
             return owner_domain(policy) in path_to(self.state_view, self.domain)
         if time_ms is not None and history.latest.record.logical_time_ms > time_ms:

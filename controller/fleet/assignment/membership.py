@@ -31,6 +31,7 @@ from controller.fleet.desired.effective import PolicyAtRevision
 from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.history import histories_on_path
 from controller.fleet.state_view import StateView, committed_state
+from federation.errors import WrongState
 from federation.events.identifiers import Identity
 from federation.state.recovery import Action, RecoveryStatus
 from federation.writes.placement import can_repeat_arrival, find_lost_arrival, move_node, repeat_arrival, undo_move
@@ -89,8 +90,19 @@ def move_assigned_node(
 ) -> records_pb2.Placement:
     """Drafts a node's move from `old_domain` to `new_domain`, together with its new pins.
 
-    See `move_node` for `options`, the return value and the exceptions.
+    See `move_node` for `options`, the return value and the exceptions. Also raises `WrongState` if a pinned revision
+    could be either genuine or forged. The node's new controller would wait for a forged one forever, and replacing a
+    genuine one would roll the node back.
     """
+    old_node = Assignments(proposal, old_domain).read_node(subject)
+    for policy in _find_unverified_pins(old_node, new_domain):
+        if not _has_all_revisions(proposal, policy):
+            raise WrongState(
+                f"cannot move {subject}: it is assigned revision {old_node.record.pins[policy]} of {policy}, which "
+                "this controller has not received",
+                subject=subject,
+                next_step="retry once the controllers are in sync; if one of them was stolen, revoke it first",
+            )
     assignment = _get_assignment_after_move(proposal, subject, old_domain, new_domain)
     return move_node(proposal, subject, old_domain, new_domain, assignment=assignment, **options)
 
@@ -140,7 +152,10 @@ def _get_assignment_after_move(
     if has_revoked_writer(state_view, old_domain, subject, stored_record):
         _replace_unknown_pins(old_node, list(old_node.record.pins))
     else:
-        _replace_unknown_pins(old_node, _find_invented_pins(old_node, new_domain))
+        # A site moves only after it has synced, so a revision that is still unknown then is not on its way.
+        unverified = _find_unverified_pins(old_node, new_domain)
+        invented = [policy for policy in unverified if is_successor or _has_all_revisions(state_view, policy)]
+        _replace_unknown_pins(old_node, invented)
     record = node.record = deepcopy(old_node.record)
     record.required_revisions.clear()
     update_earlier_writers(state_view, old_domain, subject, record)
@@ -165,27 +180,37 @@ def _get_assignment_after_move(
     return record
 
 
-def _find_invented_pins(node: AssignedNode, new_domain: str) -> list[str]:
-    """Returns the policies whose awaited revision was invented by a controller that the node is leaving.
+def _find_unverified_pins(node: AssignedNode, new_domain: str) -> list[str]:
+    """Returns the policies that stay, and whose awaited revision a controller that the node leaves may have invented.
 
-    Revisions from this controller's domain and its ancestors reach the node's domain only through this controller. It
-    therefore has all the genuine ones, unless it has been restored or rebuilt.
+    The controllers of `new_domain` never learn of that controller's revocation, which would end the wait.
     """
-    state, record = committed_state(node.state_view), node.record
-    own_domain = state.authority.find_domain_served_by(state.controller)
-    writers = {writer for writer, _ in iter_writers(node.state_view, node.domain, node.subject, record)}
-    if own_domain is None or writers.issubset(state.authority.controllers_on_path(new_domain)):
-        return []
-    identity = Identity(state.controller, own_domain, state.get_own_incarnation())
-    if RecoveryStatus(state, identity).forbids(Action.ASSUME_COMPLETE_LOG):
+    state_view, record = node.state_view, node.record
+    writers = {writer for writer, _ in iter_writers(state_view, node.domain, node.subject, record)}
+    staying_controllers = committed_state(state_view).authority.controllers_on_path(new_domain)
+    if writers.issubset(staying_controllers) or has_revoked_writer(state_view, node.domain, node.subject, record):
         return []
     pins = {policy: pin.removeprefix(EXCLUSION_PREFIX) for policy, pin in record.pins.items()}
     return [
         policy
-        for policy, pin in pins.items()
-        if owner_domain(policy) in path_to(node.state_view, own_domain)
+        for policy, pin in sorted(pins.items())
+        if owner_domain(policy) in path_to(state_view, new_domain)
         and node.assignments.is_awaiting_replication(policy, pin, record.revision_times_ms.get(pin))
     ]
+
+
+def _has_all_revisions(state_view: StateView, policy: str) -> bool:
+    """Returns whether this controller has every genuine revision of `policy` that a downstream node can have.
+
+    Revisions from this controller's domain and its ancestors reach the node's domain only through this controller. It
+    therefore has all the genuine ones, unless it has been restored or rebuilt.
+    """
+    state = committed_state(state_view)
+    own_domain = state.authority.find_domain_served_by(state.controller)
+    if own_domain is None or owner_domain(policy) not in path_to(state_view, own_domain):
+        return False
+    identity = Identity(state.controller, own_domain, state.get_own_incarnation())
+    return not RecoveryStatus(state, identity).forbids(Action.ASSUME_COMPLETE_LOG)
 
 
 def _replace_unknown_pins(node: AssignedNode, policies: Iterable[str]) -> None:

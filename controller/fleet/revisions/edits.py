@@ -258,7 +258,7 @@ def _get_retained_ids(history: PolicyHistory) -> list[str]:
     and baseline revisions. The nodes of another controller can run another branch, so the count of older revisions
     starts after the branches that are concurrent with the stable revision.
     """
-    ids = list(history.index.revisions)
+    ids = [revision_id for revision_id in history.index.revisions if revision_id not in history.orphan_ids]
     recent_count = len(ids)
     if stable := history.stable:
         last_position = max(ids.index(revision_id) for revision_id in (stable.id, *stable.concurrent_ids))

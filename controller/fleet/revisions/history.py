@@ -13,6 +13,9 @@ baseline, 2 is both stable and the target, 3 is current, and 4 is the latest.
 
 Concurrent edits that merge by field are followed by a *merge revision*. See `branches.py` and `merges.py`.
 
+A policy that does not exist has no revision after its last deletion. Such a revision is an *orphan*: an honest edit of
+a policy whose creation a revocation has since voided. It carries the thief's content, so it counts as void too.
+
 Whether a revision needs approval is recorded at the edit, and is the same in every domain. Pauses and aborts can differ
 between domains, so a history is always read for one domain.
 
@@ -26,6 +29,7 @@ import hashlib
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
+from itertools import takewhile
 from typing import Final
 from weakref import WeakKeyDictionary
 
@@ -91,6 +95,8 @@ class PolicyHistory:
     revisions: tuple[Revision, ...]
     #: The air-gapped site that contains `domain`, or an empty string.
     site: str = ""
+    #: The IDs in `index` that `revisions` omits because they are orphans.
+    orphan_ids: frozenset[str] = frozenset()
     _specs: dict[str, PolicySpec] = field(default_factory=dict, repr=False)
 
     @property
@@ -362,6 +368,8 @@ def histories_on_path(state_view: StateView, domain: str) -> list[PolicyHistory]
 
 def read_revision(state_view: StateView, history: PolicyHistory, revision_id: str) -> Revision | None:
     """Returns a policy revision, even if it was pruned, or None if it or one of its parents is void or unreplicated."""
+    if revision_id in history.orphan_ids:
+        return None
     return history.find(revision_id) or next(
         _read_complete_revisions(state_view, history.owner, history.policy, history.domain, [revision_id]), None
     )
@@ -421,6 +429,8 @@ def _build_history(state_view: StateView, owner: str, policy: str, domain: str) 
     else:
         index, sides = _merge_indexes(writes, spec if is_live else None), []
     stored = list(_read_revisions(state_view, owner, policy, domain, index.revisions, index.losers))
+    orphan_ids = frozenset() if is_live else _find_orphans(state_view, owner, subject, stored)
+    stored = stored[len(orphan_ids) :]
     revisions = inherit_decisions(add_holds(_add_concurrency(state_view, domain, stored, sides)))
     if local_stops := read_local_decisions(state_view, RolloutId(owner, policy, ""), domain).stops:
         revisions = add_local_stops(
@@ -430,8 +440,16 @@ def _build_history(state_view: StateView, owner: str, policy: str, domain: str) 
         # The last spec may come from an edit that lost a conflict with the deletion.
         spec.strategy.CopyFrom(revisions[0].spec.strategy)
     site = find_site(get_authority_table(state_view), owner, domain)
-    history = PolicyHistory(owner, policy, domain, spec or PolicySpec(), is_live, index, revisions, site)
+    history = PolicyHistory(owner, policy, domain, spec or PolicySpec(), is_live, index, revisions, site, orphan_ids)
     return _hold_target_for_merge(_pause_undone_target(_abort_edits_since_undo(history)))
+
+
+def _find_orphans(state_view: StateView, owner: str, subject: str, stored: Iterable[Revision]) -> frozenset[str]:
+    """Returns the IDs of the revisions that follow a policy's last deletion although no valid write has created it."""
+    existence = EXISTENCE.read(state_view, owner, subject)
+    if existence is not None and existence.exists:  # The policy's domain is retired.
+        return frozenset()
+    return frozenset(revision.id for revision in takewhile(lambda revision: not revision.is_deletion, stored))
 
 
 def _add_concurrency(

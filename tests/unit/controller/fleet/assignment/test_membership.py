@@ -267,6 +267,23 @@ def test_the_destination_waits_for_the_assignment_and_the_sources_revisions() ->
     assert not site.delivered()
 
 
+def test_reparenting_replaces_a_pin_that_the_old_parent_may_have_invented() -> None:
+    site = AssignmentHarness()
+    stable = site.edit(V1)
+    site.promote()
+    site.join()
+    forged = assignment_pb2.NodeAssignment(pins={name_of("base"): "9-00000000"}, earlier_writers={"old-parent": "1"})
+    site.write(NODE_ASSIGNMENT, forged)
+    site.root.set_back(len(site.root.commits))
+    site.root.continue_after_incarnation(site.root.identity.incarnation)
+    site.root.declare("a2", "b")
+
+    record = get_assignment_after_reparenting(site.root.state, NODE, "a", "a2")
+
+    assert record is not None
+    assert record.pins == {name_of("base"): stable}
+
+
 def test_reparenting_keeps_the_zones_pins_and_adds_the_new_parents_policies() -> None:
     site = with_zone_policies()
     site.root.declare("a2", "b")
