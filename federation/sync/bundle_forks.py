@@ -10,10 +10,11 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from federation.errors import PeerError
-from federation.events.chain import hash_batch_prefix, is_same_history, matches_signature
+from federation.events.chain import chain_start, hash_batch_prefix, is_same_history, matches_signature
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Lane, StreamId
 from federation.state.state import FederationState
+from federation.sync.divergence import find_suspect_positions
 from federation.sync.fork_search import (
     ForkResult,
     LogQuery,
@@ -29,6 +30,7 @@ from federation.sync.fork_search import (
 )
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
+from federation.sync.verification import PeerVerification
 from federation.writes.receive import trim_batch
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.internal.v1.bundle_pb2 import RejectedVersion
@@ -44,6 +46,10 @@ class _StreamFork:
     base: PeerPosition
     batches: list[event_pb2.EventBatch] = field(default_factory=list)
     size_bytes: int = 0
+
+    @property
+    def last_sequence(self) -> int:
+        return self.batches[-1].signature.sequence if self.batches else self.base.sequence
 
     def find_index(self, sequence: int) -> int:
         return bisect_left(self.batches, sequence, key=lambda batch: batch.signature.sequence)
@@ -65,10 +71,11 @@ class _StreamFork:
 class BundleForkDetector:
     """Compares one volume of a peer's bundle with the local log.
 
-    Call `start`, then `add_batch` for every batch, and finally `compare`.
+    Call `start`, then `add_batch` for every batch, and finally `compare`. `verification` has the state verdicts about
+    the peer, which can make revoked streams suspect (see `federation.sync.divergence.find_suspect_positions`).
     """
 
-    def __init__(self, scope: LinkScope, incarnation: str) -> None:
+    def __init__(self, scope: LinkScope, incarnation: str, verification: PeerVerification | None = None) -> None:
         #: The stream forks that the peer, a child, must drop.
         self.rejected: dict[StreamId, RejectedVersion] = {}
         self._contradicts_parent = False
@@ -84,6 +91,11 @@ class BundleForkDetector:
         self._mismatched: set[StreamId] = set()
         #: The streams whose forks the parent leaves to a revocation that has not arrived here yet.
         self._awaiting_revocation: set[StreamId] = set()
+        self._suspects = find_suspect_positions(scope, verification) if verification is not None else set()
+        #: The peer's version of each suspect stream from its first event on, which only a full bundle has.
+        self._suspect_versions = {
+            stream: _StreamFork(PeerPosition(stream, 0, chain_start(stream))) for stream, *_ in self._suspects
+        }
 
     def start(
         self, positions: Iterable[sync_pb2.StreamPosition], rejected_versions: Iterable[RejectedVersion]
@@ -160,6 +172,10 @@ class BundleForkDetector:
     def add_batch(self, batch: event_pb2.EventBatch) -> LogQuery[None]:
         """Processes the next batch of the volume."""
         state, stream = self._state, stream_from_message(batch.stream)
+        version = self._suspect_versions.get(stream)
+        if version and batch.first_sequence == version.last_sequence + 1 and version.size_bytes < MAX_FORK_BYTES:
+            version.batches.append(batch)
+            version.size_bytes += batch.ByteSize()
         if stream not in self._heads:
             return
         if stream not in self._versions:
@@ -199,6 +215,11 @@ class BundleForkDetector:
             PeerPosition(stream, fork.batches[-1].signature.sequence, fork.batches[-1].signature.chain_hash)
             for stream, fork in forks.items()
         ]
+        for suspect in sorted(self._suspects):
+            version = self._suspect_versions[suspect.stream]
+            if suspect.stream not in forks and version.last_sequence >= suspect.sequence:
+                forks[suspect.stream] = version
+                ends.append(suspect)
         search = compare(
             self._state, self._incarnation, self._scope.peer, ends, peer_is_parent=self._peer_is_parent, wall_ms=wall_ms
         )

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 
+from federation.events.chain import PRUNABLE_LANES
 from federation.events.identifiers import Lane, StreamId
 from federation.rules.keys import KEY_SUPERSEDED
 from federation.rules.restrictions import StreamLimit
@@ -21,7 +22,8 @@ def find_suspect_positions(scope: LinkScope, verification: PeerVerification) -> 
     """Returns the ends of the revoked streams that could explain why the parent has different values.
 
     Before its revocation arrives, a thief can send forged events, followed by a collapsed batch with the chain hash of
-    the genuine ones. The peers' positions are then equal, and only their states differ.
+    the genuine ones. The peers' positions are then equal, and only their states differ. Pruning can have the same
+    effect (see `federation.sync.pruned_copies`).
     """
     state = scope.state
     return {
@@ -31,7 +33,7 @@ def find_suspect_positions(scope: LinkScope, verification: PeerVerification) -> 
         and verification.verdicts[section].mismatch == MISMATCH_KIND_VALUES
         and is_compared(scope, section)
         for stream in list_streams(state, section)
-        if state.streams[stream].has_chain_gap
+        if stream.lane in PRUNABLE_LANES
         and (end := get_revoked_end(state, stream))
         and 0 < end.last == state.streams[stream].applied
         and end.chain_hash

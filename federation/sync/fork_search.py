@@ -27,8 +27,9 @@ The searches are generators that do no I/O. They yield a commit offset to read o
 sends back the commit (filtered by `Truncations.filter_commit`) or the response.
 """
 
-from collections.abc import Generator, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import NamedTuple
 
 from federation.errors import PeerError
@@ -40,6 +41,7 @@ from federation.rules.restrictions import StreamLimit
 from federation.rules.stream_index import StreamIndex
 from federation.state.late_returns import may_child_return
 from federation.state.state import FederationState
+from federation.sync.pruned_copies import CopyAlignment
 from federation.writes.receive import can_vouch_for, is_above_writer, trim_batch, validate_batch
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import stream_pb2
@@ -55,6 +57,9 @@ type PeerQuery[T] = Generator[
     T,
 ]
 
+#: Fetches a stream's batch that follows a sequence number.
+type _FetchBatch = Callable[[int], PeerQuery[event_pb2.EventBatch]]
+
 #: Maximum streams per query, and probe points per stream. Five queries can search a million commits.
 STREAMS_PER_QUERY = 64
 POINTS_PER_QUERY = 16
@@ -66,7 +71,7 @@ class PeerPosition(NamedTuple):
     stream: StreamId
     sequence: int
     chain_hash: bytes
-    #: True if equal hashes do not rule out a fork (see `federation.sync.divergence.find_suspect_positions`).
+    #: True if equal hashes do not prove equal events (see `federation.sync.divergence.find_suspect_positions`).
     is_suspect: bool = False
 
 
@@ -395,19 +400,26 @@ def _compare_revoked(
         result.withheld.add(stream)
     if not received or not revoked_end.chain_hash or position.sequence < revoked_end.last:
         return
+    fetch: _FetchBatch = partial(_fetch_batch_after, stream)
     if not (yield from has_position(state, PeerPosition(stream, revoked_end.last, revoked_end.chain_hash))):
         common_signature = (yield from _find_forks(state, [stream]))[stream]
-    elif position.is_suspect and (yield from _has_hidden_fork(state, stream, revoked_end.last)):
+    elif not position.is_suspect:
+        return
+    elif state.streams[stream].has_chain_gap and (yield from _has_hidden_fork(state, stream, revoked_end.last)):
         common_signature = event_pb2.BatchSignature()
     else:
-        return
+        alignment = CopyAlignment(state, stream, revoked_end.last)
+        aligned_signature = yield from _find_misaligned_batch(state, stream, revoked_end.last, alignment)
+        if aligned_signature is None:
+            return
+        common_signature, fetch = aligned_signature, partial(_fetch_aligned_batch, state, stream, alignment)
     common_sequence = common_signature.sequence
     # Verify the whole fork before storing it, so that an invalid fork neither grows the log nor closes the session.
     if common_sequence == received or not (
-        yield from _fetch_revoked(state, peer, stream, common_sequence, revoked_end)
+        yield from _fetch_revoked(state, peer, stream, common_sequence, revoked_end, fetch)
     ):
         return
-    if not (yield from _fetch_revoked(state, peer, stream, common_sequence, revoked_end, adopt_into=result)):
+    if not (yield from _fetch_revoked(state, peer, stream, common_sequence, revoked_end, fetch, adopt_into=result)):
         raise PeerError(f"the peer switched to a different fork of {stream} during the comparison")
     result.local_truncations[stream] = common_signature
 
@@ -428,6 +440,46 @@ def _has_hidden_fork(state: FederationState, stream: StreamId, end: int) -> Peer
     return False
 
 
+def _find_misaligned_batch(
+    state: FederationState, stream: StreamId, end: int, alignment: CopyAlignment
+) -> PeerQuery[event_pb2.BatchSignature | None]:
+    """Returns the signature after which a revoked stream must be aligned, or None if it has the parent's values."""
+    after, misaligned_after = 0, None
+    while after < end:
+        own, parents = yield from _fetch_both_batches(state, stream, alignment, after)
+        if parents is None:
+            after = own.signature.sequence
+            continue
+        if alignment.compare(own, parents) and misaligned_after is None:
+            misaligned_after = after
+        after = min(own.signature.sequence, parents.signature.sequence)
+    if misaligned_after is None:
+        return None
+    # A lost key's earlier events must be dropped too, or the previous value would take the place of the lost one.
+    return (yield from read_signature(state, stream, 0 if alignment.lost_keys else misaligned_after))
+
+
+def _fetch_aligned_batch(
+    state: FederationState, stream: StreamId, alignment: CopyAlignment, after: int
+) -> PeerQuery[event_pb2.EventBatch]:
+    own, parents = yield from _fetch_both_batches(state, stream, alignment, after)
+    return own if parents is None else alignment.merge(own, parents)
+
+
+def _fetch_both_batches(
+    state: FederationState, stream: StreamId, alignment: CopyAlignment, after: int
+) -> PeerQuery[tuple[event_pb2.EventBatch, event_pb2.EventBatch | None]]:
+    """Returns the local batch after an event, and the parent's if it has one that could change the state."""
+    own = trim_batch((yield from read_batch(state.streams[stream].index, stream, after + 1)), after)
+    if not alignment.may_differ(own):
+        return own, None
+    parents = yield from _fetch_batch_after(stream, after)
+    is_counterpart = (parents.stream, parents.first_sequence) == (own.stream, after + 1) and 0 < len(
+        parents.events
+    ) == parents.signature.sequence - after
+    return own, parents if is_counterpart else None
+
+
 def _probe(query: sync_pb2.FindFork) -> PeerQuery[Sequence[sync_pb2.StreamPosition]]:
     """Returns the peer's last matching probe point for each entry of a query. Raises `PeerError`."""
     response = yield query
@@ -442,6 +494,7 @@ def _fetch_revoked(
     stream: StreamId,
     after: int,
     revoked_end: StreamLimit,
+    fetch: _FetchBatch,
     adopt_into: ForkResult | None = None,
 ) -> PeerQuery[bool]:
     """Fetches a revoked stream's events from the peer, and returns whether they match the revocation's hash.
@@ -450,7 +503,7 @@ def _fetch_revoked(
     """
     chain_hash = yield from get_chain_hash(state, stream, after)
     while chain_hash and after < revoked_end.last:
-        batch = yield from _fetch_batch_after(stream, after)
+        batch = yield from fetch(after)
         is_key_known = state.keys.has_key(stream.origin.controller, batch.signature.key_id)
         if (
             (is_collapsed(batch) and not can_vouch_for(peer, stream, state))

@@ -40,6 +40,7 @@ from tests.simulation.observed_state import has_joined
 from tests.simulation.replica import Decide
 from tests.simulation.simulated_log import SimulatedLog
 from tests.simulation.theft.record import THIEF
+from tests.simulation.verification import start_state_repairs
 from tests.simulation.world import InvariantViolated
 
 PRINCIPAL = "user:operator"
@@ -58,6 +59,8 @@ def follow_attention_items(fleet: Fleet, settle: Callable[[], None]) -> None:
     """Settles the fleet, and takes the next steps of its attention items. Raises `InvariantViolated`."""
     for _ in range(MAX_ACTIONS):
         settle()
+        while start_state_repairs(fleet):
+            settle()
         action = next(_iter_actions(fleet), None)
         if action is None:
             return

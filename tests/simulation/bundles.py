@@ -117,7 +117,11 @@ class Courier:
         peer = way.sender.ledger.peer(way.receiver.name) or bundle_pb2.LedgerPeer()
         known = bundle_pb2.LedgerPeer(held=peer.held, rejected_versions=peer.rejected_versions)
         incomplete = [bundle.peer for bundle in way.receiver.ledger.list_incomplete_bundles()]
-        return logs, known.SerializeToString(), way.error, incomplete
+        return logs, known.SerializeToString(), way.error, incomplete, self._has_mismatch(way)
+
+    def _has_mismatch(self, way: _Direction) -> bool:
+        leader = self._child.leader
+        return way.receiver is self._child and leader is not None and bool(self._child.get_verdicts(leader.state))
 
     def _carry(self, direction: int) -> None:
         fleet, world, way = self._fleet, self._fleet.world, self._directions[direction]
@@ -126,9 +130,10 @@ class Courier:
         if exporter is None or exporter.paused or is_blocked or inputs == way.inputs or not self._is_usable():
             return
         positions = way.sender.ledger.acknowledged_positions(way.receiver.name, exporter.state)
-        # Bundles travel routinely. The receiver's `bundle-incomplete` attention item asks for `--full`.
+        # Bundles travel routinely. The receiver's `bundle-incomplete` attention item asks for `--full`,
+        # and so does the procedure for a state mismatch.
         incomplete = {bundle.peer for bundle in way.receiver.ledger.list_incomplete_bundles()}
-        is_full = way.sender.name in incomplete or (not fleet.healed and world.happens(FULL))
+        is_full = way.sender.name in incomplete or self._has_mismatch(way) or (not fleet.healed and world.happens(FULL))
         bundle = export_bundle(exporter, way.receiver, {} if is_full else positions)
 
         def record(error: str) -> None:
@@ -222,7 +227,8 @@ def _import(at: Replica, bundle: Bundle) -> Generator[list[Decide], list[Any], s
     grants = sender.fleet.history.by_key.get(Key(sender.domain, f"controllers/{sender.name}", KEY_GRANT), ())
     if sender.parent is not None and all(grant.body().key_id != key_id for grant in grants):
         return "its key was never granted"  # No chain of endorsements can lead to such a key.
-    forks, checker = BundleForkDetector(scope, at.identity.incarnation), BundleChecker(scope)
+    verdicts = at.controller.get_verdicts(state) if scope.peer_role is PeerRole.PARENT else None
+    forks, checker = BundleForkDetector(scope, at.identity.incarnation, verdicts), BundleChecker(scope)
     at.search(forks.start(manifest.held, ledger.rejected_versions(sender.name)))
     if forks.lost_incarnation:
         at.forgot(forks.lost_incarnation)

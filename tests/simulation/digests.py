@@ -45,12 +45,20 @@ class SeenDigests:
                 )
 
 
-def check_peers_verify(parent: FederationState, parent_domain: str, child: FederationState, child_domain: str) -> None:
-    """Raises `InvariantViolated` unless a child finds that every section in its parent's report matches."""
+def compare_states(
+    parent: FederationState, parent_domain: str, child: FederationState, child_domain: str
+) -> tuple[PeerVerification, PeerVerification]:
+    """Sends a child its parent's report, and returns the verdicts of the parent and the child."""
     downstream = LinkScope(parent, parent_domain, parent.controller, PeerRole.CHILD, child.controller, child_domain)
     upstream = LinkScope(child, child_domain, child.controller, PeerRole.PARENT, parent.controller, parent_domain)
     at_parent, at_child = (PeerVerification(DigestHistory(state), lambda: None) for state in (parent, child))
     at_child.receive_from_bundle(upstream, at_parent.build_bundle_report(downstream, 1), (), 1, 1)
+    return at_parent, at_child
+
+
+def check_peers_verify(parent: FederationState, parent_domain: str, child: FederationState, child_domain: str) -> None:
+    """Raises `InvariantViolated` unless a child finds that every section in its parent's report matches."""
+    at_parent, at_child = compare_states(parent, parent_domain, child, child_domain)
     for section in at_parent.verdicts | at_child.verdicts:
         verdict = at_child.verdicts.get(section)
         if verdict is None or not verdict.serial or verdict.mismatch:

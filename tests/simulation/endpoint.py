@@ -79,6 +79,7 @@ class Endpoint:
         self.child = connection.link.child
         link = connection.link
         path = link.paths.setdefault(replica.name, PeerPath())
+        verdicts = replica.controller.get_verdicts(replica.state) if role is PeerRole.PARENT else None
         self.session = SyncSession(
             replica.state,
             SyncSessionSettings(
@@ -94,6 +95,7 @@ class Endpoint:
                 get_budget=replica.controller.get_budget if role is PeerRole.CHILD else None,
                 get_peer_path=lambda _: path,
             ),
+            None if verdicts is None else lambda _: verdicts,
         )
         self._connection = connection
         self._direction = UP if role is PeerRole.PARENT else DOWN

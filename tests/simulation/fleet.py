@@ -14,6 +14,7 @@ from federation.state.state import FederationState
 from federation.sync.backoff import Backoff
 from federation.sync.child_limits import ChildBudget
 from federation.sync.settings import PeerRole
+from federation.sync.verification import PeerVerification
 from federation.writes.domains import full_autonomy
 from federation.writes.proposal import BuiltCommit, Proposal
 from federation.writes.signing_blocked import check_signing_key
@@ -89,6 +90,8 @@ class Controller:
         self.ledger = MemoryLedger()
         #: Carries bundles to and from its parent. None if the link is a network connection.
         self.courier: Courier | None = None
+        #: Its leader's verdicts about the parent, once they call for a repair (see `tests.simulation.verification`).
+        self.verdicts: tuple[FederationState, PeerVerification] | None = None
         self.log = SimulatedLog(self.name)
         #: The lowest incarnation under which it may write, as stored beside the log.
         self.incarnation = FIRST_INCARNATION
@@ -125,6 +128,10 @@ class Controller:
         self._dialling = False
         self._budgets: dict[str, ChildBudget] = {}
         self.replicas = [Replica(self, n) for n in range(2 if probability(0.4) else 1)]
+
+    def get_verdicts(self, state: FederationState) -> PeerVerification | None:
+        """Returns the verdicts about the parent, which end with the state that they describe."""
+        return self.verdicts[1] if self.verdicts is not None and self.verdicts[0] is state else None
 
     def get_budget(self, child: str) -> ChildBudget:
         """Returns a child's remaining budget. Usage is shared among the controller's processes."""

@@ -110,6 +110,7 @@ class Statistics:
     waiting_writes: int = 0
     bundles: int = 0
     operator_actions: int = 0
+    state_repairs: int = 0
     #: A thief's connections and bundles, and those among them whose target knew of the revocation.
     attacks: int = 0
     attacks_after_revocation: int = 0

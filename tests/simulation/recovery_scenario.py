@@ -69,6 +69,13 @@ class RecoveryScenario:
         self.wait()
         assert leader_of(at).state.validity.restrictions.revoked_incarnation(child.name)
 
+    def revoke(self, at: Controller, child: Controller) -> None:
+        def decide(proposal: Proposal) -> None:
+            record = decide_revocation(proposal.state, child.name, child.domain, "stolen", is_deferred=False)
+            proposal.write(child.domain, f"controllers/{child.name}", STREAM_REVOKED, record, principal=PRINCIPAL)
+
+        self.submit(at, decide)
+
     def declare(self, at: Controller, domain: str, parent: str) -> None:
         declaration = DomainDeclaration(
             domain=domain,

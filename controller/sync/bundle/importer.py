@@ -208,7 +208,8 @@ class BundleImporter:
             self._check_roots(manifest)
             if self._dry_run is not None:
                 return await self._rehearse(self._dry_run, reader, peer, scope)
-            fork_detector = BundleForkDetector(scope, self._replica.incarnation)
+            verification = await self._verifier.load(peer.controller) if self._verifier else None
+            fork_detector = BundleForkDetector(scope, self._replica.incarnation, verification)
             previously_rejected = self._ledger.rejected_versions(peer.controller)
             await search_log(self._replica, fork_detector.start(manifest.held, previously_rejected))
             await detect_rollback(self._replica, fork_detector, peer.controller)

@@ -1,13 +1,19 @@
 """Forged events that a collapsed batch connects to a revocation's chain hash are replaced by the parent's version."""
 
+from copy import deepcopy
+from functools import partial
+
 import pytest
 
 from federation.events.aspects import NODE_SPEC
-from federation.events.chain import PRUNED_EVENT
+from federation.events.chain import PRUNED_EVENT, build_placeholder
 from federation.state.digests import Section
 from federation.sync.settings import PeerRole
 from federation.sync.verification import DigestHistory, PeerVerification, Verdict
+from federation.writes.proposal import Proposal
 from federation.writes.repair import truncate
+from souverix.internal.v1.event_pb2 import EventBatch
+from souverix.v1.node_pb2 import NodeSpec
 from souverix.v1.verification_pb2 import MISMATCH_KIND_VALUES
 from tests.support.fakes.memory_controller import MemoryController
 from tests.unit.federation.revoked_tree import ZONE, CompromisedTree
@@ -91,3 +97,45 @@ def test_a_mismatch_without_a_fork_drops_nothing() -> None:
 
     assert "find_fork" in side.kinds_sent()
     assert side.session.is_in_sync
+
+
+def hide(batch: EventBatch, how: str) -> EventBatch:
+    """Returns a batch in which nothing, the first event or everything is presented as pruned."""
+    hidden = deepcopy(batch)
+    if how == "first":
+        hidden.events[0] = build_placeholder(batch.events[0])
+    elif how == "all":
+        hidden.events[:] = [PRUNED_EVENT] * len(batch.events)
+    return hidden
+
+
+@pytest.mark.parametrize("at_root", ["nothing", "first", "all"])
+@pytest.mark.parametrize("at_region", ["nothing", "first", "all"])
+def test_values_that_a_thief_has_hidden_from_one_peer_follow_the_parent(at_root: str, at_region: str) -> None:
+    tree = CompromisedTree()
+    root, region, zone = tree.root, tree.region, tree.zone
+
+    def write_nodes(proposal: Proposal, subjects: list[str]) -> None:
+        for subject in subjects:
+            proposal.write(ZONE, subject, NODE_SPEC, NodeSpec(), principal="user:test")
+
+    for subjects in (["nodes/before"], ["nodes/a", "nodes/b"], ["nodes/after"]):
+        zone.submit(partial(write_nodes, subjects=subjects))
+    before, batch, after = (commit.batches[0] for commit in zone.commits[-3:])
+    for peer, how in ((root, at_root), (region, at_region)):
+        for sent in (before, hide(batch, how), after):
+            peer.receive(zone.name, sent)
+    root.revoke_controller(zone.name)
+    region.receive_from(root)
+    had = set(region.state.iter_subjects(ZONE, "nodes"))
+    wanted, verification = set(root.state.iter_subjects(ZONE, "nodes")), new_verification(region)
+
+    assert bool(verify(region, root, verification).closed) == (at_root != at_region)
+    if found := verify(region, root, verification).comparison:
+        region.submit(lambda p: truncate(p, found.local_truncations, root.name, found.adopted_offset))
+
+    assert set(region.state.iter_subjects(ZONE, "nodes")) == wanted
+    assert {event.subject for event in region.state.dropped.missing.get(ZONE, ())} == had - wanted
+    verification = new_verification(region)
+    assert verify(region, root, verification).session.is_in_sync
+    assert not verification.mismatches
