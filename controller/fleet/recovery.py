@@ -32,6 +32,7 @@ in case a forgotten child has them.
 This design is specific to Souverix.
 """
 
+import zlib
 from collections.abc import Iterator
 
 from controller.fleet import log_rollback
@@ -54,6 +55,10 @@ from federation.writes.stream_revocation import build_cut
 from souverix.internal.v1.records_pb2 import CatchUpTarget, LogRolledBack, StreamRevocation
 from souverix.v1 import audit_pb2
 from souverix.v1.authority_pb2 import AuthorityRecord
+
+#: The number of records over which a catch-up target is spread if it exceeds an event, at about 12,000 streams. The
+#: main record is then empty, so that a child of an earlier release does not mistake one part for the whole target.
+TARGET_PARTS = 32
 
 
 def descendant_controllers(tree: AuthorityTable, domain: str) -> Iterator[AuthorityRecord]:
@@ -234,9 +239,15 @@ def _get_target_key(domain: str) -> Key[CatchUpTarget]:
     return Key(domain, f"recoveries/{domain}", CATCH_UP_TARGET)
 
 
-def _find_catch_up_targets(state: FederationState, domain: str, record: LogRolledBack) -> list[CatchUpTarget]:
-    """Returns the catch-up targets that were written in response to the restore in `record`."""
-    targets = (write.body() for write in state.siblings(_get_target_key(domain)))
+def _list_part_keys(domain: str) -> list[Key[CatchUpTarget]]:
+    return [Key(domain, f"recoveries/{domain}.{part}", CATCH_UP_TARGET) for part in range(TARGET_PARTS)]
+
+
+def _find_catch_up_targets(
+    state: FederationState, key: Key[CatchUpTarget], record: LogRolledBack
+) -> list[CatchUpTarget]:
+    """Returns the values of `key` that were written in response to the restore in `record`."""
+    targets = (write.body() for write in state.siblings(key))
     restore_id = record.incarnation, record.time.ToMilliseconds()
     return [target for target in targets if (target.incarnation, target.time.ToMilliseconds()) == restore_id]
 
@@ -255,12 +266,21 @@ def _is_applied(state: FederationState, target: CatchUpTarget) -> bool:
     )
 
 
-def _has_reachable_target(scope: LinkScope, record: LogRolledBack) -> bool:
-    """Returns whether a child has a target that no later revocation or ID collision has made unreachable."""
-    return any(
-        _is_applied(scope.state, target) and all(scope.is_sent(stream) for stream, _ in _iter_positions(target))
-        for target in _find_catch_up_targets(scope.state, scope.child_domain, record)
-    )
+def _list_due_target_keys(scope: LinkScope, record: LogRolledBack) -> list[Key[CatchUpTarget]]:
+    """Returns where a child's target is missing, or a later revocation or ID collision has made it unreachable."""
+
+    def list_reachable(key: Key[CatchUpTarget]) -> list[CatchUpTarget]:
+        return [
+            target
+            for target in _find_catch_up_targets(scope.state, key, record)
+            if _is_applied(scope.state, target) and all(scope.is_sent(stream) for stream, _ in _iter_positions(target))
+        ]
+
+    main_key = _get_target_key(scope.child_domain)
+    if not (targets := list_reachable(main_key)):
+        return [main_key]
+    is_split = not any(target.writers for target in targets)
+    return [key for key in _list_part_keys(scope.child_domain) if not list_reachable(key)] if is_split else []
 
 
 def _build_scope(state: FederationState, parent: Identity, child: AuthorityRecord) -> LinkScope:
@@ -270,9 +290,15 @@ def _build_scope(state: FederationState, parent: Identity, child: AuthorityRecor
 def _has_caught_up(state: FederationState, domain: str) -> bool:
     """Returns whether a restored controller has applied all events up to its parent's catch-up target."""
     record = unfinished_recovery_record(state, domain)
-    targets = _find_catch_up_targets(state, domain, record) if record is not None else []
-    is_reached = any(target.writers and _is_applied(state, target) for target in targets)
-    return is_reached and not _has_unreviewed_exclusions(state, domain)
+    if record is None:
+        return False
+
+    def is_reached(key: Key[CatchUpTarget]) -> bool:
+        targets = _find_catch_up_targets(state, key, record)
+        return any(target.writers and _is_applied(state, target) for target in targets)
+
+    has_reached_target = is_reached(_get_target_key(domain)) or all(map(is_reached, _list_part_keys(domain)))
+    return has_reached_target and not _has_unreviewed_exclusions(state, domain)
 
 
 def _children_awaiting_target(
@@ -297,46 +323,65 @@ def _children_awaiting_target(
     }
     for domain in sorted(records, key=last_write_offset):
         record, scope = records[domain], _build_scope(state, identity, tree.records[domain])
-        if not _has_reachable_target(scope, record):
+        if _list_due_target_keys(scope, record):
             yield tree.records[domain], record
 
 
 def _write_catch_up_target(proposal: Proposal, child: AuthorityRecord, record: LogRolledBack) -> None:
-    """Proposes a catch-up target: the stream positions that a restored child must reach to finish its recovery."""
-    state, key = proposal.state, _get_target_key(child.domain)
-    # Supersede only our own values. A value written by the child could carry an arbitrarily large causal context.
-    own_writes = tuple(write for write in state.siblings(key) if write.origin.controller == state.controller)
-    principal, context = f"controller:{state.controller}", context_after(own_writes)
-    target = _build_catch_up_target(state, proposal.identity, child, record)
-    try:
-        proposal.write(*key, target, principal=principal, context=context)
-    except InvalidWrite:
-        target = CatchUpTarget(incarnation=target.incarnation, time=target.time)
-        proposal.write(*key, target, principal=principal, context=context)
+    """Proposes a catch-up target: the stream positions that a restored child must reach to finish its recovery.
+
+    The parts of a large target can span several commits, because each of them is later than the child's restore.
+    """
+    state, part_keys = proposal.state, _list_part_keys(child.domain)
+    scope = _build_scope(state, proposal.identity, child)
+    streams = _list_target_streams(scope)
+    streams_by_key = {_get_target_key(child.domain): streams} | {key: [] for key in part_keys}
+    for stream in streams:
+        # Every part has the child's own streams, so that only an oversized part is empty.
+        is_own = stream.domain == child.domain
+        for key in part_keys if is_own else [part_keys[zlib.crc32(stream.domain.encode()) % TARGET_PARTS]]:
+            streams_by_key[key].append(stream)
+    for key in _list_due_target_keys(scope, record):
+        if proposal.is_full:
+            return
+        # Supersede only our own values. A value written by the child could carry an arbitrarily large causal context.
+        own_writes = tuple(write for write in state.siblings(key) if write.origin.controller == state.controller)
+        principal, context = f"controller:{state.controller}", context_after(own_writes)
+        target = _build_catch_up_target(state, streams_by_key[key], record)
+        try:
+            proposal.write(*key, target, principal=principal, context=context)
+        except InvalidWrite:
+            proposal.write(*key, _build_catch_up_target(state, [], record), principal=principal, context=context)
 
 
-def _build_catch_up_target(
-    state: FederationState, parent: Identity, child: AuthorityRecord, record: LogRolledBack
-) -> CatchUpTarget:
-    """Builds a child's catch-up target from the positions of the control streams that the parent sends to it.
+def _list_target_streams(scope: LinkScope) -> list[StreamId]:
+    """Returns the control streams that a parent sends to a child, and in which the child must catch up.
 
     Streams that the child's descendants write in their own domains are omitted, because no controller decides its own
     membership.
     """
-    tree = state.authority
-    scope = _build_scope(state, parent, child)
     descendants = {
-        (descendant.controller, descendant.domain) for descendant in descendant_controllers(tree, child.domain)
+        (descendant.controller, descendant.domain)
+        for descendant in descendant_controllers(scope.table, scope.child_domain)
     }
+    return [
+        stream
+        for stream, stream_state in scope.get_shared_streams().items()
+        if stream.lane is Lane.CONTROL
+        and stream_state.applied
+        and (stream.origin.controller, stream.domain) not in descendants
+        and scope.is_sent(stream)
+    ]
+
+
+def _build_catch_up_target(state: FederationState, streams: list[StreamId], record: LogRolledBack) -> CatchUpTarget:
     target = CatchUpTarget(incarnation=record.incarnation)
     target.time.FromMilliseconds(record.time.ToMilliseconds())
     writers: dict[Origin, CatchUpTarget.WriterPositions] = {}
-    for stream, stream_state in scope.get_shared_streams().items():
-        is_own_domain = (stream.origin.controller, stream.domain) in descendants
-        if stream.lane is Lane.CONTROL and stream_state.applied and not is_own_domain and scope.is_sent(stream):
-            origin = stream.origin
-            if origin not in writers:
-                writers[origin] = target.writers.add(controller=origin.controller, incarnation=origin.incarnation)
-            writers[origin].domains.append(stream.domain)
-            writers[origin].sequences.append(stream_state.applied)
+    for stream in streams:
+        origin = stream.origin
+        if origin not in writers:
+            writers[origin] = target.writers.add(controller=origin.controller, incarnation=origin.incarnation)
+        writers[origin].domains.append(stream.domain)
+        writers[origin].sequences.append(state.streams[stream].applied)
     return target

@@ -96,13 +96,35 @@ def test_target_needs_little_more_space_than_the_zone_ids(
     assert catches_up(region, root)
 
 
-def test_oversized_target_neither_ends_recovery_mode_nor_blocks_a_sibling(
+def test_a_target_that_exceeds_an_event_is_reached_only_with_all_of_its_streams(
     root: MemoryController, region: MemoryController, sibling: MemoryController, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for number in range(60):
         region.declare(f"zone-{number}", "region")
     report_restore(region, root)
+    root.write_policy("zone-7", "not yet at the region")
+    [withheld] = root.commits[-1].batches
     monkeypatch.setattr("federation.writes.proposal.MAX_EVENT_BYTES", 512)
+
+    reconcile(root)
+
+    assert catches_up(sibling, root)
+    for batch in (batch for commit in root.commits for batch in commit.batches):
+        if batch.stream.controller == root.name and batch != withheld:
+            region.receive(root.name, batch)
+    reconcile(region)
+    assert recovery.unfinished_recovery_record(region.state, "region")
+    assert catches_up(region, root)
+
+
+def test_an_oversized_part_neither_ends_recovery_mode_nor_blocks_a_sibling(
+    root: MemoryController, region: MemoryController, sibling: MemoryController, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for number in range(120):
+        region.declare(f"zone-{number}", "region")
+    report_restore(region, root)
+    monkeypatch.setattr("federation.writes.proposal.MAX_EVENT_BYTES", 512)
+    monkeypatch.setattr(recovery, "TARGET_PARTS", 2)
 
     reconcile(root)
 
