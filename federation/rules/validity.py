@@ -130,10 +130,10 @@ class ValidityChecker:
                         yield MaskedWrite(local_stream, write, truncation.last_sequence)
 
     def is_masked_permanently(self, domain: str, write: Write, siblings: Siblings, *, is_new: bool) -> bool:
-        """Returns whether a local write may have superseded a revoked controller's `write` by citing a dropped event.
+        """Returns whether a local write may have superseded another controller's `write` by citing a dropped event.
 
         For example, a zone overwrites a thief's event 7, and later adopts the genuine event 7. Only the zone knows
-        which of them it had seen, and the revoked writer cannot repeat its write.
+        which of them it had seen, and a revoked or retired writer cannot repeat its write.
 
         `is_new` means that `write` is being merged. No local write has then seen it, including those that one of the
         `siblings` has replaced.
@@ -141,7 +141,8 @@ class ValidityChecker:
         stream = StreamId(domain, write.origin, write.aspect.lane)
         if stream not in self.truncations or write.origin.controller == self._controller:
             return False
-        if write in siblings or self.limit(stream) is None:
+        is_retired = self._keys.find_domain(write.origin.controller) in self._authority.retired
+        if write in siblings or (self.limit(stream) is None and not is_retired):
             return False
 
         def get_offset(event: Write) -> int:

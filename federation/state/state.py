@@ -330,9 +330,13 @@ class FederationState:
             decisions = self.validity.restrictions.decisions(stream)
             self.evidence.add(stream, rejected_batch, offset, commit.time_ms, decisions)
             applied_commit.quarantined.append((stream, rejected_batch.reason))
-            # A revoked controller could invent any number of domains.
-            if rejected_batch.reason in FINAL_REASONS and self.authority.get_path(stream.domain):
-                self.voided.add(stream, self._decode_if_authentic(stream, rejected_batch))
+            if rejected_batch.reason in FINAL_REASONS:
+                writes = self._decode_if_authentic(stream, rejected_batch)
+                if self.authority.get_path(stream.domain):
+                    self.voided.add(stream, writes)
+                else:
+                    # A revoked controller could invent any number of domains, so only dependent events are reported.
+                    self.voided.add_grants(writes)
         if (self.voided.grants or self.authority.retired) and (
             applied_commit.authority_changed
             or len(self.voided.grants) > voided_grant_count

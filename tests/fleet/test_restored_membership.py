@@ -374,3 +374,28 @@ def test_decisions_about_a_zone_reveal_nothing_to_its_sibling(fleet: Fleet) -> N
     for private in ("hidden-zone", "hidden-user", REASON):
         assert files_leaking(root.data_dir, private)
         assert not files_leaking(bundle, private)
+
+
+def test_a_replacement_ends_a_revocation_that_a_new_domain_has_inherited(fleet: Fleet) -> None:
+    root, honest = fleet.root, fleet.add_controller("honest")
+    backup = root.back_up()
+    fleet.add_controller("site").stop()
+    root.ctl(f"federation revoke-controller site-control --reason {REASON}")
+    fleet.advance(seconds=JOIN_TIME_S)
+    fleet.partition(honest)
+    root.restore(backup)
+    assert "honest-control" in root.confirm_membership().err, "the confirmation names the child that has not synced"
+    namesake = Controller(fleet, "site", root, host="second-host")
+    namesake.install("join", root.create_token("--child", "site"))
+    namesake.start()
+    assert is_syncing(fleet, root, namesake)
+
+    reconnect(fleet, honest)
+
+    assert any("--replace" in item.next_step for item in root.attention("CONTROLLER_REVOKED"))
+    namesake.stop()
+    replacement = Controller(fleet, "site", root, host="third-host")
+    replacement.install("join", root.create_token("--child", "site", "--replace", "--reason", "inherited"))
+    replacement.start()
+    fleet.advance(seconds=JOIN_TIME_S)
+    assert is_syncing(fleet, root, replacement)

@@ -90,6 +90,8 @@ def check_streams(state: FederationState, domain: str, limits: AttentionLimits, 
                 next_step,
                 quantize_extent(rejected_count + len(progress.waiting)),
             )
+        elif is_domain_missing and state.voided.streams.get(stream, 0) >= progress.received:
+            continue  # The domain's declaration is void and will never arrive, so `events-dropped` reports the events.
         elif first_unapplied_ms is not None and now_ms - first_unapplied_ms >= grace_period_ms:
             message = f"{description} cannot be applied yet: {progress.waiting_reason}"
             if (record := find_missing_transfer(state, stream)) is not None:
