@@ -3,6 +3,8 @@
 from functools import partial
 from unittest import mock
 
+import pytest
+
 from federation.events.aspects import NODE_SPEC, POLICY
 from federation.events.chain import extend_chain, sign_chain
 from federation.events.codec import stream_to_message
@@ -21,7 +23,7 @@ from tests.simulation.losses import is_reported, list_reports
 from tests.simulation.name_collisions import NODE
 from tests.simulation.recovery_scenario import RecoveryScenario
 from tests.simulation.retention import Retention
-from tests.simulation.world import World
+from tests.simulation.world import InvariantViolated, World
 
 
 def test_an_operator_discards_a_forgery_that_waits_for_an_unknown_key() -> None:
@@ -105,3 +107,14 @@ def test_a_zone_drops_and_reports_a_decision_whose_key_was_retired_during_an_und
     checks.check_at_rest()
     assert not decision.is_effective(leader_of(region).state)
     assert is_reported(list_reports(fleet), zone.domain, decision.write)
+    with (
+        mock.patch("tests.simulation.disasters.checks.is_reported", return_value=False),
+        pytest.raises(InvariantViolated, match="no report"),
+    ):
+        checks.take_lost_decisions()
+
+    assert checks.take_lost_decisions() == [decision]
+    administrator.repeat(decision)
+    fleet.settle()
+    [repeated] = administrator.withdrawals
+    assert all(repeated.is_effective(leader_of(controller).state) for controller in (root, region, zone))

@@ -45,7 +45,8 @@ class Withdrawal:
     write: Write
     #: The peers that were in sync with the victim at a time when it knew this decision.
     witnesses: set[Controller] = field(default_factory=set)
-
+    #: The former witnesses that had to drop their copy, and must report that instead of returning it.
+    reporters: set[Controller] = field(default_factory=set)
     #: The victim's incarnation when it last gained witnesses.
     witnessed_in: str = ""
     #: Whether a restore since this decision may have lost it.
@@ -79,6 +80,8 @@ class Administrator:
         self._world = fleet.world
         self._figures = fleet.history.figures
         self.withdrawals: list[Withdrawal] = []
+        #: The decisions that a revocation of their author has voided, and that have not been repeated.
+        self.voided: list[Withdrawal] = []
         #: The members that the last confirmation has listed. None: there was none since the restore.
         self.reviewed: set[str] | None = None
         #: The victim's incarnation at that confirmation, whose revocation can void it.
@@ -125,6 +128,16 @@ class Administrator:
     def revoke_certificate(self, zone: Controller) -> None:
         """Revokes one of a zone's certificates at the victim."""
         self._submit(self._fleet.victim, partial(self._revoke_certificate, zone=zone))
+
+    def repeat(self, lost: Withdrawal) -> None:
+        """Makes a lost decision again, as the procedure after a restore asks."""
+        drafts = {
+            RETIREMENT: self._retire,
+            STREAM_REVOKED: self._revoke_controller,
+            REVOCATION: self._revoke_certificate,
+        }
+        self._world.trace(f"the lost {lost.key.aspect} of {lost.zone.name} is repeated")
+        self._submit(self._fleet.victim, partial(drafts[lost.key.aspect], zone=lost.zone))
 
     def confirm(self, restored: dict[StreamId, Position]) -> None:
         """Confirms the victim's membership if it is in recovery mode, and excludes every zone that is trusted again.
@@ -186,8 +199,9 @@ class Administrator:
         )
 
     def _forget_witness(self, controller: Controller) -> None:
-        for withdrawal in self.withdrawals:
+        for withdrawal in (*self.withdrawals, *self.voided):
             withdrawal.witnesses.discard(controller)
+            withdrawal.reporters.discard(controller)
 
     def _retire(self, proposal: Proposal, zone: Controller) -> None:
         self._fleet.stolen.add(zone)

@@ -6,22 +6,27 @@ parent does not have, and a zone that the parent returns only after the administ
 
 I31: a controller that is in sync with any witness of a decision enforces that decision again, without an
 administrator, and has no link with a retired zone. A witness is a peer that was in sync after the decision,
-unless it has quarantined the decision because its author was revoked, or has since been restored or rebuilt. Nor is
-a zone that had to drop its copy because the controller retired the copy's signing key during an undetected rollback:
-such a copy is indistinguishable from a forgery with the old key. I16 then requires a report.
+unless it has quarantined the decision because its author was revoked, or has since been restored or rebuilt.
+
+The recovery promise allows a witnessed decision to stay lost in two cases. Either the controller was also revoked,
+which is an overlapping disaster. Or it retired the decision's signing key during an undetected rollback, so that the
+copy is indistinguishable from a forgery with the old key. The controller must then have a report of the decision.
 
 I32: recovery ends. A region needs no administrator if its parent is healthy. In the end, no controller is in recovery
-mode, every zone that was not stolen is a member, and no zone is a member that was retired since the restore. A
-revoked zone that cannot prove its lost join to a declared domain may be retired instead, as the error of its join asks.
+mode, every zone that was not stolen is a member, and every decision is effective, if necessary because the
+administrator has repeated it. A revoked zone that cannot prove its lost join to a declared domain may be retired
+instead, as the error of its join asks.
 
 I33: no zone's log reveals a decision about a sibling.
 """
 
+from collections.abc import Iterable, Iterator
+
 from controller.pki.storage_cipher import StorageCipher
-from federation.events.aspects import MEMBERSHIP_COPY, RETIREMENT
+from federation.events.aspects import DROPPED_EVENTS, MEMBERSHIP_COPY, RETIREMENT
 from federation.events.causality import covers
-from federation.events.codec import stream_from_message
-from federation.events.identifiers import Lane
+from federation.events.codec import Write, stream_from_message
+from federation.events.identifiers import Lane, StreamId
 from federation.events.incarnations import FIRST_INCARNATION, get_generation, get_restore_number
 from federation.rules.keys import KEY_UNKNOWN
 from federation.state.state import FederationState
@@ -29,7 +34,7 @@ from souverix.internal.v1 import event_pb2
 from tests.simulation.disasters.administrator import Administrator, Withdrawal, reason_for
 from tests.simulation.disasters.fleet import DisasterFleet
 from tests.simulation.fleet import Controller, leader_of
-from tests.simulation.losses import iter_writes
+from tests.simulation.losses import is_reported, iter_writes
 from tests.simulation.observed_state import has_joined
 from tests.simulation.recovery import Leader
 from tests.simulation.world import InvariantViolated, count_examination
@@ -76,7 +81,9 @@ class Checks:
 
     def _list_valid(self, state: FederationState) -> list[Withdrawal]:
         withdrawals = self._administrator.withdrawals
-        withdrawals[:] = [withdrawal for withdrawal in withdrawals if not withdrawal.is_void(state)]
+        for withdrawal in [withdrawal for withdrawal in withdrawals if withdrawal.is_void(state)]:
+            withdrawals.remove(withdrawal)
+            self._administrator.voided.append(withdrawal)
         return withdrawals
 
     def _believes_parent(self, withdrawal: Withdrawal) -> bool:
@@ -103,7 +110,9 @@ class Checks:
             # A revocation waits until its domain is admitted. Nothing of that domain is accepted meanwhile.
             is_due = withdrawal.key.aspect == RETIREMENT or has_joined(state, withdrawal.zone.domain)
             if withdrawal.predates_restore and not self._has_detected_restore(state):
-                withdrawal.witnesses -= {zone for zone in fleet.zones if self._has_dropped_with_key(zone, withdrawal)}
+                dropped = {zone for zone in fleet.zones if self._has_dropped_with_key(zone, withdrawal)}
+                withdrawal.witnesses -= dropped
+                withdrawal.reporters |= dropped
             if withdrawal.is_effective(state):
                 if self._is_only_repeated(withdrawal, state):
                     continue
@@ -130,21 +139,44 @@ class Checks:
             and state.keys.is_replaced(stream_from_message(batch.stream), batch.signature.key_id, state.authority)
             for commit in zone.log.commits
             for batch, dropped_by in truncations.batches(commit)
-            if self._contains_decision(batch, withdrawal)
+            if any(self._iter_decision_writes([event_pb2.Commit(batches=[batch])], withdrawal))
         ]
         return bool(are_dropped) and all(are_dropped)
 
-    def _contains_decision(self, batch: event_pb2.EventBatch, withdrawal: Withdrawal) -> bool:
-        """Returns whether a batch has a decision or the victim's encrypted copy of it, even if it was reappended."""
+    def _iter_decision_writes(
+        self, commits: Iterable[event_pb2.Commit], withdrawal: Withdrawal
+    ) -> Iterator[tuple[StreamId, Write]]:
+        """Yields a decision and the victim's encrypted copies of it, even if they were reappended."""
         cipher, decision = StorageCipher(self._fleet.victim.name.encode()), withdrawal.write
-        for _, write in iter_writes([event_pb2.Commit(batches=[batch])], Lane.CONTROL):
+        for stream, write in iter_writes(commits, Lane.CONTROL):
             raw = write.raw
             if write.aspect == MEMBERSHIP_COPY:
                 raw = event_pb2.MembershipCopy.Content.FromString(cipher.decrypt(write.body().ciphertext) or b"").event
             event = event_pb2.Event.FromString(raw)
             if (event.subject, event.hlc) == (decision.subject, decision.hlc):
-                return True
-        return False
+                yield stream, write
+
+    def take_lost_decisions(self) -> list[Withdrawal]:
+        """Checks I31's reports, and returns the lost decisions, which the administrator must now repeat."""
+        fleet, administrator = self._fleet, self._administrator
+        state = leader_of(fleet.victim).state
+        lost = [
+            withdrawal
+            for withdrawal in (*self._list_valid(state), *administrator.voided)
+            if has_joined(state, withdrawal.zone.domain) and not withdrawal.is_effective(state)
+        ]
+        reports = [key.require(state) for key, _ in state.table.items() if key.aspect == DROPPED_EVENTS]
+        for withdrawal in lost:
+            if not (withdrawal.predates_restore or withdrawal.is_void(state)):
+                raise InvariantViolated("I32", f"{withdrawal.key} is lost without a disaster")
+            survivors = [peer for peer in withdrawal.witnesses | withdrawal.reporters if peer in fleet.members]
+            copies = [copy for peer in survivors for copy in self._iter_decision_writes(peer.log.commits, withdrawal)]
+            count_examination("I31")
+            if copies and not any(is_reported(reports, stream.domain, write) for stream, write in copies):
+                raise InvariantViolated("I31", f"{fleet.victim.name} has no report of the lost {withdrawal.key}")
+        administrator.withdrawals[:] = [each for each in administrator.withdrawals if each not in lost]
+        administrator.voided.clear()
+        return lost
 
     def _is_only_repeated(self, withdrawal: Withdrawal, state: FederationState) -> bool:
         """Returns whether a lost decision is effective only because the administrator has made it again.
@@ -186,8 +218,10 @@ class Checks:
             raise InvariantViolated("I32", f"{controller.name} is still in recovery mode")
         state = leader_of(fleet.victim).state
         for withdrawal in self._list_valid(state):
-            if withdrawal.is_undone(state) and not withdrawal.predates_restore:
-                raise InvariantViolated("I32", f"{withdrawal.zone.name} is stolen, but a member")
+            if has_joined(state, withdrawal.zone.domain) and not withdrawal.is_effective(state):
+                raise InvariantViolated("I32", f"{withdrawal.key} has no effect")
+        if self._administrator.voided:
+            raise InvariantViolated("I32", f"the repeated {self._administrator.voided[0].key} is void")
         for zone in fleet.zones:
             is_rejected = fleet.declared is not None and zone in fleet.declared.rejected
             is_excluded = zone in fleet.stolen or (is_rejected and zone.domain in state.authority.retired)

@@ -11,14 +11,15 @@ from tests.simulation import invariants
 from tests.simulation.attention import follow_attention_items, has_pending_grant
 from tests.simulation.backups import Backup
 from tests.simulation.declared_domains import PARTITIONED, choose_declared_domains
-from tests.simulation.disasters.administrator import Administrator, positions_of
+from tests.simulation.disasters.administrator import Administrator, Withdrawal, positions_of
 from tests.simulation.disasters.checks import Checks
 from tests.simulation.disasters.fleet import DisasterFleet
 from tests.simulation.fields.builds import choose_builds
 from tests.simulation.fleet import Controller, leader_of
 from tests.simulation.history import Statistics
 from tests.simulation.mix import Mix, draw_kinds
-from tests.simulation.world import World
+from tests.simulation.observed_state import has_joined
+from tests.simulation.world import InvariantViolated, World
 
 #: Length of one period with writes and faults.
 PERIOD_MS = 600
@@ -118,8 +119,20 @@ class _Scenario:
             if self._is_unknown(zone):
                 administrator.rejoin(zone)
                 follow_attention_items(fleet, settle)
+        for withdrawal in self._checks.take_lost_decisions():
+            self._repeat(withdrawal)
+            follow_attention_items(fleet, settle)
         self._checks.check_recovered()
         self._checks.restored_incarnation = None
+
+    def _repeat(self, lost: Withdrawal) -> None:
+        """Repeats a lost decision, unless its zone has been retired meanwhile. Raises `InvariantViolated`."""
+        administrator = self._administrator
+        if has_joined(leader_of(self._fleet.victim).state, lost.zone.domain):
+            known = set(administrator.withdrawals)
+            self._run(partial(administrator.repeat, lost))
+            if known.issuperset(administrator.withdrawals):
+                raise InvariantViolated("I32", f"the lost {lost.key} cannot be repeated")
 
     def _settle_and_exclude(self, positions: dict[StreamId, Position]) -> None:
         """Settles, and reviews the members if a rollback that has undone a decision is detected only now.
