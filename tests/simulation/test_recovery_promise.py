@@ -87,7 +87,7 @@ def test_an_honest_value_that_a_stolen_region_has_hidden_is_reported_until_it_is
     writer, victim = (root, zone) if direction == "downstream" else (zone, root)
     scenario.disconnect(region, zone)
     scenario.rename_node(writer, "hidden")
-    hidden = next(batch for batch in list_batches(writer, writer.domain) if batch.stream.lane == NODE_SPEC.lane)
+    hidden = next(batch for batch in list_batches(writer, writer.domain) if batch.stream.lane == int(NODE_SPEC.lane))
     hidden.events[:] = [PRUNED_EVENT]
     scenario.submit(victim, partial(Proposal.receive, peer=region.name, batch=hidden))
     scenario.submit(root, partial(rebuild, child=region))
@@ -110,7 +110,7 @@ def test_a_rebuild_ends_a_mismatch_that_two_rollbacks_and_pruning_have_left() ->
     scenario.rename_node(root, "lost")
     state = leader_of(root).state
     Retention(scenario.fleet).shorten(root, state, 0, state.next_offset, lambda *_: True)
-    pruned = next(batch for batch in list_batches(root, root.domain) if batch.stream.lane == NODE_SPEC.lane)
+    pruned = next(batch for batch in list_batches(root, root.domain) if batch.stream.lane == int(NODE_SPEC.lane))
     scenario.submit(zone, partial(Proposal.receive, peer=region.name, batch=pruned))
     scenario.roll_back(root, region)
     scenario.reconnect(zone)
