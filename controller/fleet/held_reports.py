@@ -9,7 +9,9 @@ from souverix.v1.node_pb2 import ActualState
 
 
 def may_hold_reports(state: FederationState, domain: str) -> bool:
-    """Returns whether this controller has ever held a report of a node in `domain`."""
+    """Returns whether this controller may ever have held a report of a node in `domain`. The root holds none."""
+    if len(state.authority.get_path(domain) or ()) == 1:
+        return False
     return any(stream.lane is Lane.LOCAL for stream in state.stream_directory.list_streams([domain]))
 
 

@@ -3,6 +3,7 @@
 from controller.features.advisories.feeds.distribution import FeedDistributor
 from controller.features.advisories.feeds.installation import install as install_feeds
 from controller.features.advisories.feeds.live import LiveFeeds
+from controller.features.advisories.fixes.item_records import ItemRecords
 from controller.features.advisories.fixes.items import VulnerabilityItems
 from controller.features.advisories.fixes.releases import ReleaseReviewer
 from controller.features.advisories.matching.api import install as install_matching
@@ -29,6 +30,8 @@ def _install_fixes(host: Host) -> None:
     replica, matches = host.replica, host.get(LiveMatches)
     reviewer = ReleaseReviewer(replica.state, matches, host.get(FeedDistributor))
     replica.set_release_review(reviewer)
-    items = VulnerabilityItems(replica, host.get(LiveFeeds), matches, reviewer.findings, host.signals.notify)
+    records = ItemRecords(replica)
+    host.run_on_leader(records)
+    items = VulnerabilityItems(replica, host.get(LiveFeeds), matches, records, reviewer.findings, host.signals.notify)
     host.run_always(items)
     host.signals.provide(VulnerabilitySignal, items.signals)

@@ -50,6 +50,8 @@ class StaleFeedSignal(NamedTuple):
     day: str
     #: Whether any SBOM in this controller's subtree uses the ecosystem.
     is_needed: bool
+    #: Whether the controller has had a complete feed, which this replica lacks, as after a restore.
+    is_lost: bool = False
 
 
 class FeedSourceSignal(NamedTuple):

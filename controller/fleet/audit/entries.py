@@ -50,6 +50,7 @@ UNAUDITED_ASPECTS: Final = frozenset(
         aspects.RESTORE_HOLD,
         aspects.BACKLOG_LIFT,
         aspects.LIMIT_ACK,
+        aspects.ADVISORY_STATUS,
         aspects.REPORT_STALL,
         aspects.POLICY_HISTORY,
         aspects.POLICY_REVISION,

@@ -131,8 +131,9 @@ class GaugeOutbox:
         """Yields the nodes of the domains in which this controller has ever held a report."""
         streams = self._state.stream_directory.list_written_by(self._state.controller)
         for domain in sorted({stream.domain for stream in streams if stream.lane is Lane.LOCAL}):
-            for subject in self._state.iter_subjects(domain, "nodes"):
-                yield domain, subject
+            if may_hold_reports(self._state, domain):
+                for subject in self._state.iter_subjects(domain, "nodes"):
+                    yield domain, subject
 
     def track(self, node: NodeRef, now_ms: int) -> None:
         """Schedules a node's held report, or unschedules the node if it has none. Never postpones a report."""

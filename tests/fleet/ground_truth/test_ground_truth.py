@@ -6,6 +6,7 @@ from tests.fleet.fleet import Fleet
 from tests.fleet.ground_truth.commands.history import run_command_history
 from tests.fleet.ground_truth.commands.world import CommandWorld
 from tests.fleet.ground_truth.contacts import ContactWorld, run_contact_history
+from tests.fleet.ground_truth.exposures import ExposureWorld, run_exposure_history
 from tests.fleet.ground_truth.history import run_history, run_theft_history
 from tests.fleet.ground_truth.world import World
 
@@ -19,6 +20,10 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 def test_every_claim_is_true(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     run_history(World(fleet, monkeypatch), seed)
+
+
+def test_no_exposure_is_ruled_out_without_evidence(fleet: Fleet, seed: int) -> None:
+    run_exposure_history(ExposureWorld(fleet), seed)
 
 
 def test_a_theft_is_contained(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:

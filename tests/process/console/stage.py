@@ -251,7 +251,7 @@ def _import_advisory(stage: SampleFederation) -> None:
     )
     archive = stage.federation.directory / "advisories.zip"
     archive.write_bytes(build_zip([advisory]))
-    stage.run(f"create advisories {archive}")
+    stage.run(f"create advisories --complete {archive}")
 
     def is_found(at: str) -> bool:
         request = vulnerability_pb2.FindVulnerableNodesRequest(vulnerability=FLAW)

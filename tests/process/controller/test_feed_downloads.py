@@ -54,14 +54,16 @@ async def test_feed_is_imported_on_schedule_and_its_age_reflects_its_content(tmp
         assert not feeds.current
 
         mirror.body = pypi_archive(1, 1)
+        await until(lambda: "too few PyPI advisories" in str(feeds.problems), "the warning")
+        mirror.body = pypi_archive(1, 500)
         await until(lambda: mirror.unchanged_count, "a download that is spared")
         await wait_for_feed_items(root, "PyPI has no data after 2024-01-01")
         request = audit_pb2.ListAuditEntriesRequest(action="advisories.imported")
-        (entry,) = (await root.stub.ListAuditEntries(request)).entries
-        assert entry.record.resource == f"advisories/{sha256_digest(mirror.body)}"
-        assert entry.record.message == "source pypi: 1 advisories new or changed, 0 unreadable"
+        entries = (await root.stub.ListAuditEntries(request)).entries
+        (entry,) = (entry for entry in entries if entry.record.resource == f"advisories/{sha256_digest(mirror.body)}")
+        assert entry.record.message == "source pypi: 499 advisories new or changed, 0 unreadable"
         gauges = [gauge for read in root.host.gauge_readers for gauge in read() if gauge[0] is FEED_AGE]
         assert [(gauge[1] > 365 * 86_400, gauge[2:]) for gauge in gauges] == [(True, ("PyPI",))]
         new = osv_record("NEW", osv_affected("PyPI", "fir", "introduced=0"), modified=utc_now().isoformat())
-        mirror.body = pypi_archive(1, 1, new)
+        mirror.body = pypi_archive(1, 500, new)
         await wait_for_feed_items(root)

@@ -22,6 +22,7 @@ from tests.fleet.ground_truth.claims import FalseClaim
 from tests.fleet.ground_truth.commands.history import run_command_history
 from tests.fleet.ground_truth.commands.world import CommandWorld
 from tests.fleet.ground_truth.contacts import ContactWorld, run_contact_history
+from tests.fleet.ground_truth.exposures import ExposureWorld, run_exposure_history
 from tests.fleet.ground_truth.history import run_history, run_theft_history
 from tests.fleet.ground_truth.world import World
 from tests.fleet.runtime import simulated_hosts
@@ -52,6 +53,13 @@ def break_command_rule(replacements: dict[str, object], claim_pattern: str, firs
 
 def break_backlog_holds(function: str, first_seed: int) -> PlantedBug:
     return PlantedBug({function: lambda *_: None}, "withdrawn change", first_seed, run_contact_history, ContactWorld)
+
+
+def break_advisories(name: str, replacement: object, claim_pattern: str, first_seed: int) -> PlantedBug:
+    replacements = {f"controller.features.advisories.{name}": replacement}
+    return PlantedBug(
+        replacements, claim_pattern, first_seed, run_exposure_history, lambda fleet, _: ExposureWorld(fleet)
+    )
 
 
 def cancel_unless_started(commands: Commands, frame: CancelFrame, cancel: Any = Commands.cancel) -> None:
@@ -123,6 +131,9 @@ BUGS = {
     "stolen-ca-issues-users": PlantedBug(
         {f"{AUTHENTICATOR}._reject_downstream_user": lambda *_: None}, "theft", 3, run_theft_history
     ),
+    "silent-release-is-covered": break_advisories("matching.gaps._silence_gap", lambda *_: None, "not affected", 0),
+    "newer-schema-is-understood": break_advisories("osv.records.MAX_SCHEMA_MINOR", 99, "not affected", 3),
+    "vulnerability-items-are-not-recorded": break_advisories("fixes.items.build_records", lambda *_: {}, "closed", 0),
     # Rule 1: the state says what happened.
     "reverted-ledger-is-trusted": break_command_rule(
         {"controller.fleet.commands.delivery.Delivery.may_have_started_elsewhere": lambda *_: False}, "never ran", 4

@@ -33,7 +33,7 @@ def build_tar_xz(records: Iterable[bytes]) -> bytes:
     return lzma.compress(file.getvalue(), preset=0)
 
 
-async def import_feed(stub: Any, content: bytes, **call: Any) -> Any:
-    """Imports an archive or one record through the API."""
+async def import_feed(stub: Any, content: bytes, *, complete: bool = True, **call: Any) -> Any:
+    """Imports an archive or one record through the API. Test archives are too small to be complete otherwise."""
     pieces = (content[at : at + 500_000] for at in range(0, len(content), 500_000))
-    return await stub.ImportAdvisories((ImportAdvisoriesRequest(data=p) for p in pieces), **call)
+    return await stub.ImportAdvisories((ImportAdvisoriesRequest(data=p, complete=complete) for p in pieces), **call)

@@ -20,6 +20,7 @@ from controller.features.advisories.feeds.fetching import FeedFetcher, FeedPeer,
 from controller.features.advisories.feeds.live import LiveFeeds
 from controller.features.advisories.feeds.pack_service import FeedPackService
 from controller.features.advisories.feeds.states import compute_feed_digest
+from controller.features.advisories.feeds.statuses import read_status
 from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
 from controller.features.supply.sboms.index import LiveSboms
 from controller.rpc.host import Host
@@ -70,13 +71,21 @@ class FeedDistributor:
         """The ecosystems known to be in use at this controller or its descendants."""
         return self._ecosystem_tracker.known.union(*self._pack_service.child_requests.values())
 
+    @property
+    def lost_ecosystems(self) -> set[str]:
+        """The ecosystems whose feed this controller has had complete, but this replica has not."""
+        status = read_status(self._host.replica, self._host.config.controller.domain)
+        return set(status.feeds) - {name for name, state in self._feeds.states.items() if state.HasField("archive")}
+
     async def run(self) -> None:
         """Fetches feed updates from the parent and the other replicas until cancelled."""
         with self._feeds.listen(lambda _: self._announce()):
             self._announce()
-            await self._exchange.in_use.wait()
             await self._feeds.loaded.wait()
             await self._host.replica.wait_until_replayed()
+            if self.lost_ecosystems:
+                self._exchange.in_use.set()  # The loop finds out whether they are still needed.
+            await self._exchange.in_use.wait()
             await self._load_child_requests()
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._follow_replicas())

@@ -4,6 +4,7 @@ from collections import defaultdict
 from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -12,7 +13,7 @@ from controller.features.advisories.feeds.releases import TrackedReleases
 from controller.features.advisories.feeds.states import feed_message, merge_archive
 from controller.features.advisories.feeds.store import FeedStore, FeedTransaction
 from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
-from controller.features.advisories.osv.records import Advisory, InvalidAdvisory, read_advisory
+from controller.features.advisories.osv.records import ALL_PACKAGES, Advisory, InvalidAdvisory, read_advisory
 from souverix.internal.v1.feeds_pb2 import PackedAdvisory, WholeArchive
 from souverix.v1.advisory_feed_pb2 import ImportAdvisoriesResponse
 
@@ -43,7 +44,7 @@ def import_into(store: FeedStore, path: Path, now_ms: int, *, complete: bool = F
     Args:
         store: The store to import into.
         path: The file to import.
-        complete: Whether to accept the archive as complete even if it is much smaller than the previous archive.
+        complete: Whether to accept the archive as complete even if it is too small.
 
     Raises:
         InvalidFeedFile: If the file is invalid or has no usable records.
@@ -69,6 +70,7 @@ class _Tally:
     """Statistics about one ecosystem's records in an import file."""
 
     count: int = 0
+    newer_schema_count: int = 0
     content_ms: int = 0
     releases: TrackedReleases = field(default_factory=TrackedReleases)
     #: Whether at least one record refers to no other ecosystem.
@@ -104,10 +106,12 @@ class _Importer:
         for ecosystem in supported_ecosystems:
             tally = self.tallies[ecosystem]
             tally.count += 1
+            tally.newer_schema_count += not advisory.is_understood
             tally.content_ms = max(tally.content_ms, advisory.modified_ms)
             tally.has_exclusive_record |= len(ecosystems) == 1
+        is_evidence = advisory.is_understood and not advisory.is_withdrawn
         for key, entries in advisory.entries.items():
-            if key.ecosystem in supported_ecosystems and not advisory.is_withdrawn:
+            if is_evidence and key.ecosystem in supported_ecosystems and key.name != ALL_PACKAGES:
                 for stream in (entry.stream for entry in entries if not entry.stream.is_uncertain):
                     self.tallies[key.ecosystem].releases.add(advisory, stream.release)
         if not self._put(advisory, content, supported_ecosystems):
@@ -135,18 +139,26 @@ class _Importer:
         """Records the archive's statistics in each feed that it covers. `is_complete` skips the minimum size check."""
         for ecosystem in self._archive_ecosystems():
             state, tally = self._transaction.state(ecosystem), self.tallies[ecosystem]
-            previous_archive = state.archive.SerializeToString()
+            # Once a feed is complete, `merge_archive` compares the size with that of the previous archive.
+            is_too_small = not state.HasField("archive") and tally.count < ECOSYSTEMS[ecosystem].min_archive_records
+            if is_too_small and not is_complete:
+                self.reply.partial_ecosystems.append(ecosystem)
+                continue
+            previous_archive = state.archive.SerializeToString(deterministic=True)
+            last_published_ms = dict(islice(tally.releases.find_current().items(), MAX_RELEASES))
             archive = WholeArchive(
                 content_ms=tally.content_ms,
                 advisory_count=tally.count,
                 unreadable_count=self.reply.unreadable_count,
                 peak_count=max(tally.count, state.archive.peak_count if is_complete else 0),
-                releases=tally.releases.list_current()[:MAX_RELEASES],
+                releases=list(last_published_ms),
+                last_published_ms=last_published_ms,
+                newer_schema_count=tally.newer_schema_count,
             )
             merge_archive(state, archive)
             if state.archive.content_ms < tally.content_ms:
                 self.reply.partial_ecosystems.append(ecosystem)
-            if state.archive.SerializeToString() != previous_archive:
+            if state.archive.SerializeToString(deterministic=True) != previous_archive:
                 state.imports[self._transaction.origin] = self._import_number
 
     def add_withdrawals(self, path: Path) -> None:

@@ -28,8 +28,11 @@ def install(host: Host) -> LiveFeeds:
         await feeds.loaded.wait()
 
     def stale_feeds() -> Iterator[StaleFeedSignal]:
+        lost_ecosystems = distributor.lost_ecosystems if feeds.loaded.is_set() else set()
+        for ecosystem in sorted(lost_ecosystems):
+            yield StaleFeedSignal(ecosystem, "", ecosystem in distributor.needed_ecosystems, is_lost=True)
         for feed in feeds.list_feeds():
-            if feed.stale:
+            if feed.stale and feed.ecosystem not in lost_ecosystems:
                 content_date = feed.content_time.ToJsonString()[:10] if feed.HasField("content_time") else ""
                 yield StaleFeedSignal(feed.ecosystem, content_date, feed.ecosystem in distributor.needed_ecosystems)
 

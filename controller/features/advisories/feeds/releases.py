@@ -9,7 +9,8 @@ from typing import Final
 from controller.features.advisories.osv.records import Advisory
 
 #: A release is no longer tracked if its newest record was published this long before the archive's newest record.
-MAX_SILENCE_MS: Final = 60 * 86_400_000
+#: This tolerates a quiet release in lists. To rule out a particular vulnerability, no silence is tolerated.
+MAX_SILENCE_MS: Final = 14 * 86_400_000
 
 #: Debian and Ubuntu announce fixes in notices, and track the status of each CVE in separate records.
 _NOTICE_PREFIXES: Final = ("DSA-", "DLA-", "DTSA-", "USN-", "LSN-")
@@ -28,8 +29,11 @@ class TrackedReleases:
         latest_ms = self._notices_ms if advisory.id.startswith(_NOTICE_PREFIXES) else self._records_ms
         latest_ms[release] = max(latest_ms.get(release, 0), advisory.published_ms)
 
-    def list_current(self) -> list[str]:
-        """Returns the tracked releases, sorted. Notices count only if the archive has no other records."""
+    def find_current(self) -> dict[str, int]:
+        """Returns the latest publication time of each tracked release, sorted by release.
+
+        Notices count only if the archive has no other records.
+        """
         latest_ms = self._records_ms or self._notices_ms
         cutoff_ms = max(latest_ms.values(), default=0) - MAX_SILENCE_MS
-        return sorted(release for release, time_ms in latest_ms.items() if time_ms >= cutoff_ms)
+        return {release: time_ms for release, time_ms in sorted(latest_ms.items()) if time_ms >= cutoff_ms}

@@ -132,9 +132,8 @@ class ScheduledSource:
             _log.warning("skipped unreadable advisory", extra=fields)
         if reply.partial_ecosystems:
             raise _DownloadError(
-                f"the archive has far fewer {', '.join(reply.partial_ecosystems)} advisories than the "
-                "previous archive; if this is expected, import it once with `souverixctl create "
-                "advisories FILE --complete`"
+                f"the archive has too few {', '.join(reply.partial_ecosystems)} advisories to be a complete feed; "
+                "if it is complete, import it once with `souverixctl create advisories FILE --complete`"
             )
         headers = ((name.lower(), value) for name, value in response.headers.raw)
         self._conditional_headers = {

@@ -37,23 +37,31 @@ def merge(state: FeedState, other: FeedState) -> None:
 def merge_archive(state: FeedState, archive: WholeArchive) -> None:
     """Records an archive in `state`. The newer archive wins, unless it is too small to be complete."""
     candidates = (state.archive, archive)
-    older_archive, newer_archive = sorted(
-        candidates, key=lambda entry: (entry.content_ms, entry.advisory_count, -entry.unreadable_count)
-    )
+    older_archive, newer_archive = sorted(candidates, key=_rank_archive)
     chosen_archive = (
         newer_archive
         if newer_archive.peak_count >= MIN_COMPLETE_FRACTION * older_archive.advisory_count
         else older_archive
     )
-    releases = {
-        release
-        for candidate in candidates
-        if candidate.content_ms == chosen_archive.content_ms
-        for release in candidate.releases
-    }
+    contemporaries = [candidate for candidate in candidates if candidate.content_ms == chosen_archive.content_ms]
+    releases = {release for candidate in contemporaries for release in candidate.releases}
+    last_published_ms = dict(sorted(entry for other in contemporaries for entry in other.last_published_ms.items()))
     peak_count = max(older_archive.peak_count, newer_archive.peak_count)
     state.archive.CopyFrom(chosen_archive)
     state.archive.releases[:], state.archive.peak_count = sorted(releases), peak_count
+    state.archive.last_published_ms.update(last_published_ms)
+
+
+def _rank_archive(archive: WholeArchive) -> tuple[int, ...]:
+    """Returns a sort key. Of two imports of the same archive, the one by the more capable controller sorts last."""
+    is_detailed = bool(archive.last_published_ms or archive.newer_schema_count)
+    return (
+        archive.content_ms,
+        archive.advisory_count,
+        -archive.unreadable_count,
+        is_detailed,
+        -archive.newer_schema_count,
+    )
 
 
 def compute_feed_digest(states: Iterable[FeedState]) -> bytes:
@@ -69,7 +77,10 @@ def feed_message(state: FeedState) -> Feed:
         advisory_count=state.advisory_count,
         unreadable_count=state.archive.unreadable_count,
         releases=state.archive.releases,
+        newer_schema_count=state.archive.newer_schema_count,
     )
+    for release, published_ms in state.archive.last_published_ms.items():
+        feed.last_publish_times[release].FromMilliseconds(published_ms)
     if state.HasField("archive"):
         feed.content_time.FromMilliseconds(state.archive.content_ms)
     return feed

@@ -187,6 +187,10 @@ class FeedStore:
         candidates = self._query_advisories(query, json.dumps(list(names)))
         return [advisory for advisory in candidates if not names.isdisjoint(map(str.upper, advisory.ids))]
 
+    def has_ever_listed(self, id_: str) -> bool:
+        """Returns whether any version of an advisory has had this ID, alias or upstream ID, ignoring case."""
+        return bool(self._query("SELECT 1 FROM alias WHERE name = ? LIMIT 1", id_.upper()))
+
     @contextmanager
     def snapshot(self) -> Iterator[FeedTransaction]:
         """Yields a read transaction that is isolated from concurrent writes."""

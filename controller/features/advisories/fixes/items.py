@@ -1,4 +1,4 @@
-"""Keeps vulnerability attention items up to date on every replica. Idle until a feed exists."""
+"""Keeps vulnerability attention items up to date on every replica. Idle if it has never had a feed."""
 
 import asyncio
 import shlex
@@ -7,6 +7,7 @@ from collections.abc import Callable, Hashable, Iterator
 from typing import Any, Final
 
 from controller.features.advisories.feeds.live import LiveFeeds
+from controller.features.advisories.fixes.item_records import ItemRecords, build_records
 from controller.features.advisories.fixes.item_store import ItemStore
 from controller.features.advisories.fixes.releases import FindingsLoader, format_list
 from controller.features.advisories.fixes.selection import (
@@ -69,10 +70,11 @@ class VulnerabilityItems:
         replica: Replica,
         feeds: LiveFeeds,
         matches: LiveMatches,
+        records: ItemRecords,
         load_findings: FindingsLoader,
         on_change: Callable[[], None],
     ) -> None:
-        self._on_change = on_change
+        self._on_change, self._records = on_change, records
         self._replica, self._feeds, self._matches, self._load_findings = replica, feeds, matches, load_findings
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
         self._queue: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
@@ -83,22 +85,27 @@ class VulnerabilityItems:
         self._selection_revision: Hashable = None
         self._suggestion_revision: Hashable = None
         self._commit_count = 0
+        #: Whether the log's item records have changed since they were last read.
+        self._has_new_records = False
+        self._is_in_use = asyncio.Event()
         self._signal = _WITHOUT_FEED._replace(items=None)
 
     def signals(self) -> Iterator[VulnerabilitySignal]:
-        """Yields the result of the last pass. If there is no feed, as after a restore, no item is marked resolved."""
-        has_no_feed = self._feeds.loaded.is_set() and not self._feeds.current
-        yield _WITHOUT_FEED if has_no_feed else self._signal
+        """Yields the result of the last pass. Without a feed or a record, no item is marked resolved."""
+        is_idle = self._feeds.loaded.is_set() and not (self._feeds.current or self._records.exist)
+        yield _WITHOUT_FEED if is_idle else self._signal
 
     async def run(self) -> None:
         """Refreshes the items periodically until cancelled."""
         await self._replica.wait_until_replayed()
         await self._feeds.loaded.wait()
         self._on_change()
-        has_changed = asyncio.Event()
-        with self._feeds.listen(lambda _: has_changed.set()):
-            if not self._feeds.current:
-                await has_changed.wait()
+        with self._feeds.listen(lambda _: self._is_in_use.set()), self._replica.changes.listen(self._on_record):
+            if not (self._feeds.current or self._records.exist):
+                await self._is_in_use.wait()
+            await self._refresh_periodically()
+
+    async def _refresh_periodically(self) -> None:
         self._queue.add(_QUEUE_KEY)
         with self._replica.changes.listen(self._on_commit):
             while True:
@@ -114,24 +121,45 @@ class VulnerabilityItems:
     def _on_commit(self, _: AppliedCommit) -> None:
         self._commit_count += 1
 
+    @listens_to(aspects.ADVISORY_STATUS)
+    def _on_record(self, _: AppliedCommit) -> None:
+        self._has_new_records = True
+        self._is_in_use.set()
+
+    async def _select(self, revision: Hashable) -> VulnerabilitySelection | None:
+        """Returns an up-to-date selection, or None if the first matching pass has not finished."""
+        is_current = self._selection is not None and revision == self._selection_revision
+        if is_current and not self._has_new_records:
+            return self._selection
+        ids, self._has_new_records = self._replica.nodes.columns.ids, False
+        snapshot = self._records.read_snapshot(ids)
+        if is_current and not snapshot.has_foreign_writes:
+            return self._selection
+        self._selection_revision = None  # If this pass fails, the next one must not be skipped.
+        saved = [] if self._selection else await self._store.load(ids)
+        scan = await self._matches.scan_domains(self._replica.state.authority.records)
+        if self._feeds.current and not scan.feeds:
+            return None
+        selection = await asyncio.to_thread(VulnerabilitySelection, scan, self._selection, saved, snapshot.changes)
+        records = await asyncio.to_thread(build_records, selection.iter_with_unknown_rows(), ids.column(slice(None)))
+        complete_feeds = (feed.ecosystem for feed in scan.feeds if feed.HasField("content_time"))
+        self._records.set_result(snapshot, records, complete_feeds)
+        self._selection, self._selection_revision, self._suggestion_revision = selection, revision, None
+        return selection
+
     async def _refresh(self) -> None:
         """Recomputes the attention items and their fix suggestions if any input has changed."""
         if not self._replica.nodes.has_caught_up:  # A node that has not been read yet would count as deleted.
             return
-        state, revision = self._replica.state, await self._matches.revision()
-        if self._selection is None or revision != self._selection_revision:
-            saved = [] if self._selection else await self._store.load(self._replica.nodes.columns.ids)
-            scan = await self._matches.scan_domains(state.authority.records)
-            if not scan.feeds:  # The first matching pass has not finished.
-                return
-            self._selection = await asyncio.to_thread(VulnerabilitySelection, scan, self._selection, saved)
-            self._selection_revision = revision
+        state, revision = self._replica.state, await self._matches.scan_revision()
+        if (selection := await self._select(revision)) is None:
+            return
         if (inputs := (revision, self._commit_count)) == self._suggestion_revision:
             return
         home_domain, columns = self._replica.config.controller.domain, self._replica.nodes.columns
         fix_finder = FixFinder(state, home_domain, self._load_findings, columns.ids.get_id, wall_clock_ms())
-        items = [_build_overflow_item(*entry) for entry in self._selection.overflow.items()]
-        for affected_nodes in self._selection.affected:
+        items = [_build_overflow_item(*entry) for entry in selection.overflow.items()]
+        for affected_nodes in selection.affected:
             can_suggest_fix = affected_nodes.component and affected_nodes.is_known
             items.append(
                 _build_item(
@@ -139,9 +167,9 @@ class VulnerabilityItems:
                 )
             )
             await asyncio.sleep(0)
-        self._signal = VulnerabilitySignal(items, self._selection.may_exist)
+        self._signal = VulnerabilitySignal(items, selection.may_exist)
         self._on_change()
-        await self._store.save(self._selection.iter_unresolved(), columns.ids)
+        await self._store.save(selection.iter_unresolved(), columns.ids)
         self._suggestion_revision = None if fix_finder.has_missing_sboms else inputs
 
 

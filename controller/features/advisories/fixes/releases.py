@@ -10,15 +10,14 @@ import grpc
 
 from controller.errors.exceptions import ServiceError
 from controller.features.advisories.feeds.distribution import FeedDistributor
+from controller.features.advisories.matching.gaps import ecosystem_family
 from controller.features.advisories.matching.live import LiveMatches
 from controller.features.advisories.matching.matcher import OTHER_ORIGINS
 from controller.features.advisories.matching.matches import MatchedVulnerability, rate_vulnerability
 from controller.features.advisories.matching.messages import SEVERITIES
 from controller.features.advisories.matching.scan import VulnerabilityScan
-from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
 from controller.features.advisories.osv.evaluation import MatchStatus
 from controller.features.advisories.osv.severity import SeverityLevel
-from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES
 from controller.fleet.desired.release_review import ReleaseChange, ReviewedRelease
 from controller.fleet.supply.trust import has_severity_limit
 from controller.sync.content.stored_sboms import DeclaredSbom
@@ -85,11 +84,11 @@ class ReleaseFindings:
         vulnerable package.
         """
         lookup, matches = self.scan.look_up(id_), self.scan.matches
-        families = {_ecosystem_family(key.ecosystem) for key in lookup.packages}
+        families = {ecosystem_family(key.ecosystem) for key in lookup.packages}
         origins = {
             key: documents
             for key, documents in matches.origins.items()
-            if _ecosystem_family(key.ecosystem) in families or key == OTHER_ORIGINS
+            if ecosystem_family(key.ecosystem) in families or key == OTHER_ORIGINS
         }
         return replace(self.scan, matches=replace(matches, origins=origins)).exposure(id_)
 
@@ -103,12 +102,6 @@ def _select_undecided(scan: VulnerabilityScan, vulnerability: MatchedVulnerabili
     if unsuppressed := [finding.verdict for finding in findings if finding.suppression is None]:
         return rate_vulnerability(vulnerability.ids, vulnerability.summary, verdicts, unsuppressed)
     return None
-
-
-def _ecosystem_family(ecosystem: str) -> str:
-    """Returns a language ecosystem unchanged, and "distributions" for any distribution, even one unknown to OSV."""
-    definition = ECOSYSTEMS.get(ecosystem)
-    return ecosystem if definition and definition.type not in DISTRIBUTION_TYPES else "distributions"
 
 
 FindingsLoader = Callable[[ReviewedRelease], Awaitable[ReleaseFindings]]

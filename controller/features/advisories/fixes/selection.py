@@ -16,10 +16,10 @@ from urllib.parse import quote
 import numpy as np
 import numpy.typing as npt
 
+from controller.features.advisories.matching.lookup import AdvisoryLookup
 from controller.features.advisories.matching.matches import WORST_FIRST, MatchedVulnerability
 from controller.features.advisories.matching.postings import IntArray
 from controller.features.advisories.matching.scan import VulnerabilityFinding, VulnerabilityScan
-from controller.features.advisories.osv.builds import identify_build
 from controller.features.advisories.osv.ecosystems import package_ecosystem
 from controller.features.advisories.osv.evaluation import MatchStatus
 from controller.features.advisories.osv.severity import SeverityLevel, SeverityRating
@@ -61,6 +61,23 @@ class AffectedNodes(NamedTuple):
         return item_subject(self.vulnerability, self.component)
 
 
+class RecordedItem(NamedTuple):
+    """An open item from the log."""
+
+    #: Has the rows of the nodes whose exposure was recorded as unknown.
+    nodes: AffectedNodes
+    has_affected_nodes: bool
+    #: Whether there were too many unknown nodes to record them.
+    has_unlisted_nodes: bool
+
+
+class RecordChanges(NamedTuple):
+    """The items that another leader has opened, updated or closed. Closed items are (domain, subject) pairs."""
+
+    updated: list[RecordedItem]
+    closed: set[tuple[str, str]]
+
+
 class OverflowSummary(NamedTuple):
     """Summarizes a domain's vulnerabilities beyond `MAX_ITEMS`, counted once per affected component."""
 
@@ -74,6 +91,11 @@ def item_subject(vulnerability: str, component: str) -> str:
     return f"vulnerabilities/{quote(vulnerability, safe=':')}/{location}"
 
 
+def order_by_severity(item: AffectedNodes) -> tuple[int, str]:
+    """Returns a sort key that puts the most severe item first."""
+    return WORST_FIRST.index(item.severity.level), item.subject
+
+
 def needs_attention(vulnerability: MatchedVulnerability) -> bool:
     """Returns whether a vulnerability is present, has a fix, and is not rated unimportant."""
     is_present = vulnerability.status is MatchStatus.AFFECTED
@@ -84,11 +106,15 @@ class VulnerabilitySelection:
     """The vulnerabilities in a node scan that need attention.
 
     `previous` is the result of the last pass, if any. The first pass receives `saved` instead, which is the result
-    of `iter_unresolved` before the restart.
+    of `iter_unresolved` before the restart. `recorded` adds what this replica has not seen itself.
     """
 
     def __init__(
-        self, scan: VulnerabilityScan, previous: VulnerabilitySelection | None, saved: Iterable[AffectedNodes] = ()
+        self,
+        scan: VulnerabilityScan,
+        previous: VulnerabilitySelection | None,
+        saved: Iterable[AffectedNodes],
+        recorded: RecordChanges,
     ) -> None:
         self._scan = scan
         locations = scan.uses.locations
@@ -103,9 +129,8 @@ class VulnerabilitySelection:
         self.affected = list(self._select_most_severe())
         #: The previously affected nodes whose status is now unknown, keyed by (domain, subject).
         self._unknown: dict[tuple[str, str], AffectedNodes] = {}
-        #: The previous items that cannot be evaluated until a lost feed returns. They are not shown.
-        self._without_feed: list[AffectedNodes] = []
-        self.affected += self._carry_over_unknown(previous.iter_unresolved() if previous else saved)
+        own_items = previous.iter_unresolved() if previous else saved
+        self.affected += self._carry_over_unknown(self._merge_recorded(own_items, recorded))
         #: The (domain, component) pairs that have been waiting for an SBOM or feed ever since startup. `_once_shown`
         #: tracks the items raised for them in the meantime.
         self._pending_since_startup: set[tuple[str, str]] = (
@@ -127,13 +152,29 @@ class VulnerabilitySelection:
 
     def iter_unresolved(self) -> Iterator[AffectedNodes]:
         """Yields the items that the next pass must check, each with both its affected nodes and its unknown nodes."""
+        for item, unknown_rows in self.iter_with_unknown_rows():
+            yield item._replace(rows=np.union1d(item.rows, unknown_rows))
+
+    def iter_with_unknown_rows(self) -> Iterator[tuple[AffectedNodes, IntArray]]:
+        """Yields each unresolved item with the rows of its previously affected nodes that are now unknown."""
         remaining_unknown = dict(self._unknown)
         for item in self.affected:
             if item.is_known:
                 unknown = remaining_unknown.pop((item.domain, item.subject), None)
-                yield item._replace(rows=np.append(item.rows, unknown.rows)) if unknown else item
-        yield from remaining_unknown.values()
-        yield from self._without_feed
+                yield item, unknown.rows if unknown else item.rows[:0]
+        for item in remaining_unknown.values():
+            yield item, item.rows
+
+    def _merge_recorded(self, own_items: Iterable[AffectedNodes], recorded: RecordChanges) -> Iterable[AffectedNodes]:
+        """Applies the log's changes. If an item's nodes are not known, any node of its domain may be one of them."""
+        items = {key: item for item in own_items if (key := (item.domain, item.subject)) not in recorded.closed}
+        for item, has_affected_nodes, has_unlisted_nodes in recorded.updated:
+            key, rows = (item.domain, item.subject), item.rows
+            if has_unlisted_nodes or (has_affected_nodes and key not in items and not self._is_present(*key)):
+                rows = self._scan.uses.rows[self._domain_of_use == self._domain_codes.get(item.domain, -1)]
+            own_item = items.get(key, item)
+            items[key] = own_item._replace(rows=np.union1d(own_item.rows, rows))
+        return items.values()
 
     def _is_present(self, domain: str, subject: str) -> bool:
         """Returns whether the vulnerability identified by an attention item's subject affects the domain."""
@@ -212,49 +253,51 @@ class VulnerabilitySelection:
 
         Returns the previous items that remain open only because of such nodes.
         """
-        uses, matches = self._scan.uses, self._scan.matches
-        is_sbom_missing = (uses.documents < 0) | (uses.documents >= matches.documents)
+        scan, uses = self._scan, self._scan.uses
+        is_sbom_missing = (uses.documents < 0) | (uses.documents >= scan.matches.documents)
         without_sbom = self._group_by_location([np.flatnonzero(is_sbom_missing)])
-        find_undecided = functools.cache(self._find_undecided_uses)
-        inconclusive = functools.cache(lambda package: self._group_by_location([self._scan.inconclusive_uses(package)]))
-        switched = functools.cache(lambda origin: self._group_by_location([self._scan.list_uses_after_switch(*origin)]))
+        look_up = functools.cache(scan.look_up)
+        find_undecided = functools.cache(lambda id_, ecosystems: self._find_undecided_uses(look_up(id_), ecosystems))
+        inconclusive = functools.cache(lambda package: self._group_by_location([scan.inconclusive_uses(package)]))
+        affected_rows = {(item.domain, item.subject): item.rows for item in self.affected}
         retained_items: dict[str, list[AffectedNodes]] = defaultdict(list)
-        complete_feeds = {feed.ecosystem for feed in self._scan.feeds if feed.HasField("content_time")}
         for item in previous_items:
-            if (vulnerability := matches.vulnerabilities.get(item.vulnerability)) is None:
-                # The advisories were withdrawn or corrected, unless their feed is missing.
-                if any(package_ecosystem(package.package) not in complete_feeds for package, _ in item.packages):
-                    self._without_feed.append(item)
-                continue
             location, key = (item.domain, item.component), (item.domain, item.subject)
-            unknown_uses = [*without_sbom.get(location, ()), *find_undecided(vulnerability.id).get(location, ())]
-            for package in {was_affected.package for was_affected, _ in item.packages}:
-                unknown_uses += inconclusive(package).get(location, ())
-            builds = (identify_build(was_affected) for was_affected, _ in item.packages)
-            for origin in {(build.key.ecosystem, build.release) for build in builds if build and build.release}:
-                unknown_uses += switched(origin).get(location, ())
+            if not len(open_rows := np.setdiff1d(item.rows, affected_rows.get(key, item.rows[:0]))):
+                continue
+            lookup = look_up(item.vulnerability)
+            if lookup.is_retracted or (lookup.advisories and all(entry.is_withdrawn for entry in lookup.advisories)):
+                continue
+            packages = {was_affected.package for was_affected, _ in item.packages}
+            undecided = find_undecided(item.vulnerability, frozenset(map(package_ecosystem, packages)))
+            groups = (without_sbom, undecided, *map(inconclusive, packages))
+            ids = next((matched.ids for matched in lookup.matched), (item.vulnerability,))
             rows = [
                 uses.rows[use_indices]
-                for use_indices in unknown_uses
-                if not self._is_suppressed(item, vulnerability, use_indices[0])
+                for group in groups
+                for use_indices in group.get(location, ())
+                if not self._is_suppressed(item, ids, use_indices[0])
             ]
-            if not rows:
-                continue
-            if len(remaining_rows := np.intersect1d(item.rows, np.concatenate(rows))):
+            if rows and len(remaining_rows := np.intersect1d(open_rows, np.concatenate(rows))):
                 self._unknown[key] = item._replace(rows=remaining_rows, is_known=False, reboot_count=0)
                 if not self._is_present(*key):
                     retained_items[item.domain].append(self._unknown[key])
-        return [retained_item for items in retained_items.values() for retained_item in items[:MAX_ITEMS]]
+        return [
+            retained_item
+            for items in retained_items.values()
+            for retained_item in sorted(items, key=order_by_severity)[:MAX_ITEMS]
+        ]
 
-    def _find_undecided_uses(self, vulnerability: str) -> dict[tuple[str, str], list[IntArray]]:
+    def _find_undecided_uses(
+        self, lookup: AdvisoryLookup, ecosystems: Iterable[str]
+    ) -> dict[tuple[str, str], list[IntArray]]:
         """Returns the (node, SBOM) pairs whose exposure is unknown, as indices grouped by (domain, component)."""
-        matched = self._scan.matches.vulnerabilities[vulnerability]
-        verdicts = {id_: verdict for id_, verdict in matched.verdicts.items() if verdict.status is MatchStatus.UNKNOWN}
-        findings = self._scan.findings(matched._replace(verdicts=verdicts))
-        undecided = [finding.uses for finding in findings if finding.suppression is None]
-        builds = (identify_build(self._scan.matches.components[id_]) for id_ in matched.verdicts)
-        uncovered = self._scan.uncovered_uses(build.key for build in builds if build)
-        return self._group_by_location([*undecided, uncovered])
+        undecided = [self._scan.list_unjudged_uses(lookup, ecosystems)]
+        for matched in lookup.matched:
+            verdicts = {id_: entry for id_, entry in matched.verdicts.items() if entry.status is MatchStatus.UNKNOWN}
+            findings = self._scan.findings(matched._replace(verdicts=verdicts))
+            undecided += (finding.uses for finding in findings if finding.suppression is None)
+        return self._group_by_location(undecided)
 
     def _group_by_location(self, selections: Iterable[IntArray]) -> dict[tuple[str, str], list[IntArray]]:
         """Groups indices into the `SbomUses` table by (domain, component). Each array covers a single location."""
@@ -266,16 +309,12 @@ class VulnerabilitySelection:
                 groups[uses.locations[code].domain, uses.locations[code].component].append(part)
         return groups
 
-    def _is_suppressed(
-        self, affected_nodes: AffectedNodes, vulnerability: MatchedVulnerability, use_index: int
-    ) -> bool:
-        """Returns whether the vulnerability is suppressed for all affected packages in row `use_index`
-        of `SbomUses`.
-        """
+    def _is_suppressed(self, affected_nodes: AffectedNodes, ids: tuple[str, ...], use_index: int) -> bool:
+        """Returns whether a vulnerability's `ids` are suppressed for all affected packages in a row of `SbomUses`."""
         uses, suppressions = self._scan.uses, self._scan.suppressions
         product = uses.locations[uses.location_codes[use_index]].product
         return all(
-            suppressions.find(affected_nodes.domain, vulnerability.ids, package, product) is not None
+            suppressions.find(affected_nodes.domain, ids, package, product) is not None
             for package, _ in affected_nodes.packages
         )
 

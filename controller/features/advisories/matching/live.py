@@ -80,8 +80,10 @@ class LiveMatches:
     async def revision(self) -> Hashable | None:
         """Returns a value that changes whenever scan results may change, or None if there are no feeds."""
         await self._feeds.loaded.wait()
-        if not self._feeds.current:
-            return None
+        return await self.scan_revision() if self._feeds.current else None
+
+    async def scan_revision(self) -> Hashable:
+        """Like `revision`, but also follows the nodes and suppressions while there are no feeds."""
         self._request_pass()
         return self._matched_revision, self._sboms.nodes.revision, await self._vex.current()
 

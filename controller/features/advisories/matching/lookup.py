@@ -22,6 +22,8 @@ class AdvisoryLookup(NamedTuple):
     packages: Set[PackageKey] = frozenset()
     #: False if an advisory is unreadable or not matched yet. The absence of a match is then inconclusive.
     is_matched: bool = True
+    #: Whether a correction has removed the ID from every advisory that had it.
+    is_retracted: bool = False
 
 
 def look_up(feeds: FeedStore, matches: Matches, id_: str) -> AdvisoryLookup:
@@ -69,4 +71,5 @@ def _look_up_in_store(feeds: FeedStore, matches: Matches, id_: str) -> AdvisoryL
             or matches.packages.isdisjoint(advisory.entries)
             for advisory in active_advisories
         ),
+        not names and feeds.has_ever_listed(id_),
     )

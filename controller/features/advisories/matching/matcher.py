@@ -33,18 +33,20 @@ from controller.features.advisories.osv.builds import (
     find_uncovered_build,
     identify_build,
     is_ubuntu_kernel,
+    may_be_leftover,
 )
 from controller.features.advisories.osv.ecosystems import ECOSYSTEMS, PackageKey
 from controller.features.advisories.osv.evaluation import (
     MatchStatus,
     MatchVerdict,
     UnknownReason,
+    confirms_release,
     covers_update_stream,
     evaluate,
     find_metadata_gap,
     predates_release,
 )
-from controller.features.advisories.osv.records import Advisory
+from controller.features.advisories.osv.records import ALL_PACKAGES, Advisory
 from controller.features.advisories.osv.vulnerabilities import vulnerability_names
 from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.distributions import matches_release
@@ -84,6 +86,8 @@ class _AdvisoryResult(NamedTuple):
     releases: tuple[str, ...]
     #: The components that the advisory shows to be older than their system's release.
     leftovers: tuple[int, ...]
+    #: The Ubuntu components that the advisory shows to be built for their system's release.
+    confirmed: tuple[int, ...]
 
 
 @dataclasses.dataclass(slots=True)
@@ -132,9 +136,12 @@ class Matcher:
         components, document_count = self._sboms.components_after(self._last_component)
         if components:
             self._add_components(components)
+        self._matches = dataclasses.replace(self._matches, wildcards=self._find_wildcards())
         if components or self._touched_ids:
             uncovered = self._update_leftovers() | self._foreign_builds | self._find_unlisted_kernels()
-            self._matches = dataclasses.replace(self._matches, uncovered=uncovered)
+            self._matches = dataclasses.replace(
+                self._matches, uncovered=uncovered, unconfirmed=self._find_unconfirmed()
+            )
         if self._touched_ids:
             self._rebuild_vulnerabilities()
         if document_count > (previous_matches := self._matches).documents:
@@ -173,21 +180,23 @@ class Matcher:
             )
         # Such a build is in the range of an entry for its system's release, so it has a verdict.
         leftovers = tuple(id_ for id_ in verdicts if predates_release(advisory, to_evaluate[id_]))
+        confirmed = tuple(id_ for id_, candidate in to_evaluate.items() if confirms_release(advisory, candidate))
         if previous_result is None:
             releases = tuple({entry.stream.release for entry in advisory.entries[key]})
             package.evaluated[advisory_id] = _AdvisoryResult(
-                advisory._replace(entries={}), verdicts, stream_components, releases, leftovers
+                advisory._replace(entries={}), verdicts, stream_components, releases, leftovers, confirmed
             )
             self._advisory_packages[advisory_id] = (*self._advisory_packages.get(advisory_id, ()), key)
             self._modified_ms.setdefault(advisory_id, advisory.modified_ms)
             self._touched_ids[key].add(advisory_id)
-        elif verdicts or stream_components:
+        elif verdicts or stream_components or confirmed:
             package.evaluated[advisory_id] = _AdvisoryResult(
                 previous_result.advisory,
                 {**previous_result.verdicts, **verdicts},
                 previous_result.stream_components + stream_components,
                 previous_result.releases,
                 previous_result.leftovers + leftovers,
+                previous_result.confirmed + confirmed,
             )
             self._touched_ids[key].add(advisory_id)
 
@@ -235,6 +244,22 @@ class Matcher:
                 self._leftovers.pop(key, None)
         return {id_: build for builds in self._leftovers.values() for id_, build in builds.items()}
 
+    def _find_unconfirmed(self) -> dict[PackageKey, Mapping[int, Build]]:
+        """Returns `Matches.unconfirmed`, recomputed for the packages whose components or advisories changed."""
+        unconfirmed = dict(self._matches.unconfirmed)
+        for key in self._touched_ids:
+            package = self._packages[key]
+            confirmed_ids = {id_ for result in package.evaluated.values() for id_ in result.confirmed}
+            unconfirmed[key] = {
+                id_: build
+                for id_, component in package.components.items()
+                if id_ not in confirmed_ids and (build := identify_build(component)) and may_be_leftover(build)
+            }
+        return unconfirmed
+
+    def _find_wildcards(self) -> list[Advisory]:
+        return [advisory for name in ECOSYSTEMS for advisory in self._feeds.find_by_packages(name, [ALL_PACKAGES])]
+
     def _find_unlisted_kernels(self) -> dict[int, UncoveredBuild]:
         """Returns the Ubuntu kernels whose source package no advisory lists for their release, by component ID."""
 
@@ -265,6 +290,7 @@ class Matcher:
         by_ecosystem = defaultdict(list)
         for key, components in added_by_package.items():
             self._packages.setdefault(key, _Package()).components.update(components)
+            self._touched_ids.setdefault(key, set())
             by_ecosystem[key.ecosystem].append(key.name)
         for ecosystem, all_names in by_ecosystem.items():
             for names in _batches(sorted(all_names)):

@@ -1,16 +1,17 @@
 """The result of matching: the vulnerabilities of each package version, independent of any node."""
 
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from controller.features.advisories.osv.builds import UncoveredBuild
+from controller.features.advisories.osv.builds import Build, UncoveredBuild
 from controller.features.advisories.osv.ecosystems import PackageKey
 from controller.features.advisories.osv.evaluation import MatchStatus, MatchVerdict, UnknownReason
 from controller.features.advisories.osv.ranges import get_version_key
+from controller.features.advisories.osv.records import Advisory
 from controller.features.advisories.osv.severity import SeverityLevel, SeverityRating
 from controller.features.supply.sboms.component import SbomComponent
 
@@ -115,3 +116,7 @@ class Matches:
     unidentified: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
     #: The builds that their distribution's feed does not cover, keyed by component ID.
     uncovered: Mapping[int, UncoveredBuild] = field(default_factory=dict)
+    #: The Ubuntu builds that nothing shows to be built for their system's release, by package and component ID.
+    unconfirmed: Mapping[PackageKey, Mapping[int, Build]] = field(default_factory=dict)
+    #: The advisories that apply to all packages of an ecosystem or release.
+    wildcards: Sequence[Advisory] = ()

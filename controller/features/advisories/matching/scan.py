@@ -6,7 +6,7 @@ vulnerabilities that a caller requests. See `uses.py` for the term "SBOM use".
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Final, NamedTuple
@@ -17,18 +17,18 @@ from controller.features.advisories.feeds.store import FeedStore
 from controller.features.advisories.matching.gaps import (
     NO_FEEDS,
     Gap,
+    VulnerabilityCoverage,
     general_gaps,
     incomplete_sboms,
     iter_build_gaps,
-    iter_vulnerability_gaps,
-    mask_switched_sboms,
 )
 from controller.features.advisories.matching.lookup import AdvisoryLookup, look_up
 from controller.features.advisories.matching.matches import MatchedVulnerability, Matches, rate_vulnerability
 from controller.features.advisories.matching.postings import IntArray, components_in, documents_with
 from controller.features.advisories.matching.uses import SbomUses, concatenate_ranges
-from controller.features.advisories.osv.ecosystems import ECOSYSTEMS, PackageKey
-from controller.features.advisories.osv.evaluation import MatchStatus, MatchVerdict
+from controller.features.advisories.osv.builds import UncoveredBuild, UncoveredReason
+from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
+from controller.features.advisories.osv.evaluation import MatchStatus, MatchVerdict, covers_only_earlier_releases
 from controller.features.advisories.osv.severity import SeverityRating
 from controller.features.advisories.vex.suppressions import Suppressions
 from controller.features.supply.sboms.component import SbomComponent
@@ -237,15 +237,17 @@ class VulnerabilityScan:
             return uses
         return uses[~np.isin(uses, self._uses_with(self._by_package[package]))]
 
-    def list_uses_after_switch(self, ecosystem: str, release: str) -> IntArray:
-        """Returns the (node, SBOM) pairs that run an uncovered OS release instead of this one, as indices."""
-        uses = self._matched_uses
-        return uses[mask_switched_sboms(self.matches, self.feeds, ecosystem, release)[self.uses.documents[uses]]]
+    def list_unjudged_uses(self, lookup: AdvisoryLookup, ecosystems: Iterable[str]) -> IntArray:
+        """Returns the (node, SBOM) pairs for which the feeds cannot show that a vulnerability has gone, as indices.
 
-    def uncovered_uses(self, packages: Iterable[PackageKey]) -> IntArray:
-        """Returns the (node, SBOM) pairs with a build of any of `packages` that no feed covers, as indices."""
-        ids = self._list_uncovered_ids(packages)
-        return self._uses_with(ids) if ids else np.empty(0, np.int64)
+        `ecosystems` are those in which the vulnerability was found. Unlike `find_gaps`, this ignores all others.
+        """
+        coverage = VulnerabilityCoverage(self.matches, self.feeds, lookup.advisories)
+        if not (lookup.names and lookup.is_matched and coverage.is_understood):
+            return np.arange(len(self.uses.rows))
+        uses, ids = self._matched_uses, list(self._find_uncovered_builds(lookup))
+        parts = [uses[coverage.mask_unjudged_sboms(name)[self.uses.documents[uses]]] for name in ecosystems]
+        return np.concatenate([*parts, self._uses_with(ids) if ids else uses[:0]])
 
     def look_up(self, id_: str) -> AdvisoryLookup:
         """Resolves a vulnerability or advisory ID."""
@@ -262,10 +264,8 @@ class VulnerabilityScan:
         all_uses = np.ones(len(self.uses.rows), np.bool_)
         if not lookup.names:
             return {NO_FEEDS if self.stores is None else _UNKNOWN_ID: all_uses}
-        gaps = self._collect_gaps(
-            iter_vulnerability_gaps(self.matches, self.feeds, lookup.packages, lookup.advisories),
-            self._list_uncovered_ids(lookup.packages),
-        )
+        coverage = VulnerabilityCoverage(self.matches, self.feeds, lookup.advisories)
+        gaps = self._collect_gaps(coverage.iter_gaps(), self._find_uncovered_builds(lookup))
         if not lookup.is_matched:
             gaps[_NOT_MATCHED] = all_uses
         names = {variant for _, name in lookup.packages for variant in (name, re.split("[/:]", name)[-1])}
@@ -325,19 +325,28 @@ class VulnerabilityScan:
         names = sorted(component or "the host" for _, component in self._distinct_locations(uses))
         return gap._replace(reason=f"{gap.reason} for {', '.join(names)}")
 
-    def _collect_gaps(self, sbom_gaps: Iterable[tuple[Gap, BoolMask]], uncovered_ids: Iterable[int]) -> GapMasks:
+    def _collect_gaps(
+        self, sbom_gaps: Iterable[tuple[Gap, BoolMask]], builds: Mapping[int, UncoveredBuild]
+    ) -> GapMasks:
         """Combines the gaps of whole SBOMs and of uncovered builds, omitting those that are outside this scan."""
         gaps: GapMasks = {}
         for gap, uses in self._map_gaps_to_uses(sbom_gaps):
             if uses.any():
                 gaps[gap] = gaps.get(gap, uses) | uses
-        for gap, ids in iter_build_gaps(self.matches, self._present_components(set(uncovered_ids))):
+        for gap, ids in iter_build_gaps({id_: builds[id_] for id_ in self._present_components(set(builds))}):
             gaps[gap] = self._mask_uses_with(ids)
         return gaps
 
-    def _list_uncovered_ids(self, packages: Iterable[PackageKey]) -> list[int]:
-        names = {package.name for package in packages}
-        return [id_ for id_, build in self.matches.uncovered.items() if build.key.name in names]
+    def _find_uncovered_builds(self, lookup: AdvisoryLookup) -> dict[int, UncoveredBuild]:
+        """Returns the builds of the vulnerable packages that the advisories do not cover, by component ID."""
+        names = {package.name for package in lookup.packages}
+        advisories = [advisory for advisory in lookup.advisories if not advisory.is_withdrawn]
+        return {
+            id_: UncoveredBuild(key, UncoveredReason.UNCONFIRMED_RELEASE, key.name)
+            for key in lookup.packages
+            for id_, build in self.matches.unconfirmed.get(key, {}).items()
+            if covers_only_earlier_releases(advisories, build)
+        } | {id_: build for id_, build in self.matches.uncovered.items() if build.key.name in names}
 
     def _mask_uses_with(self, components: Sequence[int]) -> BoolMask:
         mask = np.zeros(len(self.uses.rows), np.bool_)

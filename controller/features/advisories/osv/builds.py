@@ -55,6 +55,7 @@ class UncoveredReason(enum.StrEnum):
     THIRD_PARTY = "third-party builds"
     EARLIER_RELEASE = "builds for an earlier release"
     UNPACKAGED_KERNEL = "running kernels that no installed package provides"
+    UNCONFIRMED_RELEASE = "builds that may be left over from an earlier release"
     UNLISTED_KERNEL = "kernels that it does not list for this release"
 
 
@@ -127,6 +128,11 @@ def is_ubuntu_kernel(component: SbomComponent, build: Build) -> bool:
     distinguish its kernels from a vendor's flavour, or from a flavour that an upgrade has left behind.
     """
     return build.key.ecosystem == "Ubuntu" and is_kernel_image(component)
+
+
+def may_be_leftover(build: Build) -> bool:
+    """Returns whether an Ubuntu build's version leaves open which release it was built for."""
+    return build.key.ecosystem == "Ubuntu" and build.release not in build.version
 
 
 def describe_leftover(component: SbomComponent, key: PackageKey) -> UncoveredBuild:

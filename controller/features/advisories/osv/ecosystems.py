@@ -21,6 +21,8 @@ class Ecosystem(NamedTuple):
     distribution: str = ""
     #: Whether advisories refer to source packages rather than installed binary packages.
     uses_source_packages: bool = False
+    #: An archive with fewer records is taken for a selection, such as a team's own advisories.
+    min_archive_records: int = 500
 
 
 #: The supported ecosystems, keyed by OSV name.
@@ -29,7 +31,7 @@ ECOSYSTEMS: Final = {
     "Alpine": Ecosystem("apk", "alpine", uses_source_packages=True),
     "Debian": Ecosystem("deb", "debian", uses_source_packages=True),
     "Go": Ecosystem("golang"),
-    "Hex": Ecosystem("hex"),
+    "Hex": Ecosystem("hex", min_archive_records=20),
     "Maven": Ecosystem("maven"),
     "NuGet": Ecosystem("nuget"),
     "Packagist": Ecosystem("composer"),

@@ -20,6 +20,7 @@ from controller.features.advisories.osv.records import Advisory, AffectedEntry
 from controller.features.advisories.osv.severity import SeverityRating
 from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.distributions import matches_release
+from controller.features.supply.sboms.kernels import is_kernel_tool
 from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES, find_missing_namespace
 
 
@@ -46,6 +47,7 @@ class UnknownReason(enum.StrEnum):
     OTHER_MODULE = "the advisory covers only a different module stream"
     NO_FIPS_ENTRY = "the advisory does not cover FIPS builds"
     EARLIER_RELEASE = "this version is affected in an earlier release, and may be left over from an upgrade"
+    KERNEL_TOOL = "the feed does not say whether the vulnerability is in the kernel or in this tool"
 
 
 class MatchVerdict(NamedTuple):
@@ -87,6 +89,8 @@ def evaluate(advisory: Advisory, component: SbomComponent) -> MatchVerdict:
     verdict = _evaluate_build(advisory, build)
     if verdict == NOT_AFFECTED and build.key.ecosystem == "Ubuntu":
         return _evaluate_as_leftover(advisory, build)
+    if verdict.status is MatchStatus.AFFECTED and is_kernel_tool(component):
+        return MatchVerdict(MatchStatus.UNKNOWN, "", verdict.severity, UnknownReason.KERNEL_TOOL)
     if verdict.fixed_version and component.pending_version:
         pending = component._replace(
             version=component.pending_version, source_version=component.pending_version, pending_version=""
@@ -123,6 +127,39 @@ def predates_release(advisory: Advisory, component: SbomComponent) -> bool:
     ]
     return all(_is_older(build.version, listed) for entry in entries for listed in entry.versions) and any(
         isinstance(_find_interval(entry, "deb", build.version), Interval) for entry in entries
+    )
+
+
+def confirms_release(advisory: Advisory, component: SbomComponent) -> bool:
+    """Returns whether an advisory shows that an Ubuntu build was built for its system's release.
+
+    An entry's first version may be inherited from the preceding release, whose own updates sort directly after it. So
+    the evidence is a version that is at least the second one, or the only one that the release has ever had.
+    """
+    build = identify_build(component)
+    if build is None or build.key.ecosystem != "Ubuntu":
+        return False
+    for entry in advisory.entries.get(build.key, ()):
+        if entry.stream.release == build.release:
+            fixes = (version for range_ in entry.ranges for kind, version in range_.events if kind == "fixed")
+            versions = (*entry.versions, *fixes)
+            if any(not _is_older(build.version, version) for version in versions[1:] or versions):
+                return True
+    return False
+
+
+def covers_only_earlier_releases(advisories: Sequence[Advisory], build: Build) -> bool:
+    """Returns whether a vulnerability predates a build, but has no entry for the package in the build's release.
+
+    That rules out the release's own builds, but not a leftover from a release that the feed no longer tracks.
+    """
+    entries = [entry for advisory in advisories for entry in advisory.entries.get(build.key, ())]
+    return all(entry.stream.release != build.release for entry in entries) and any(
+        kind == "introduced" and not _is_older(build.version, version)
+        for entry in entries
+        if "" < entry.stream.release < build.release
+        for range_ in entry.ranges
+        for kind, version in range_.events
     )
 
 

@@ -1,4 +1,4 @@
-"""Parses an advisory in OSV format (schema 1.7).
+"""Parses an advisory in OSV format (schema 1.9).
 
 Only the fields needed for matching are kept, and a record is rejected if any of them has the wrong type. Versions are
 not validated: an invalid bound later makes the result for that package unknown.
@@ -28,6 +28,13 @@ MAX_SUMMARY_CHARACTERS: Final = 200
 #: Maximum number of range events per package in a record. Finding the fixed version is quadratic at worst.
 MAX_EVENTS: Final = 2000
 
+#: The newest 1.x schema whose meaning is implemented. A minor version can change it: 1.9 has made `*` a wildcard.
+MAX_SCHEMA_MINOR: Final = 9
+
+#: The package name that stands for all packages of an ecosystem. Feeds use it to announce a release's end of life.
+ALL_PACKAGES: Final = "*"
+
+_SCHEMA_PATTERN: Final = re.compile(r"1(?:\.(\d{1,4})(?:\.\d+)?)?")
 ADVISORY_ID_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:+-]{0,127}")
 _MODULE_STREAM_PATTERN: Final = re.compile(r"\w:(\d+(?:\.\d+)?) ")
 _RANGE_EVENT_TYPES: Final = frozenset({"introduced", "fixed", "last_affected", "limit"})
@@ -78,6 +85,8 @@ class Advisory(NamedTuple):
     entries: Mapping[PackageKey, tuple[AffectedEntry, ...]]
     #: When the record was first published, as Unix time in milliseconds. Never later than `modified_ms`.
     published_ms: int
+    #: False if the record has a newer schema. It then still finds affected packages, but rules out none.
+    is_understood: bool
 
     @property
     def ids(self) -> tuple[str, ...]:
@@ -123,7 +132,13 @@ def read_advisory(content: bytes) -> Advisory:
         upstream_ids,
         entries,
         published_ms,
+        _is_known_schema(schema),
     )
+
+
+def _is_known_schema(schema: str) -> bool:
+    version = _SCHEMA_PATTERN.fullmatch(schema or "1")
+    return version is not None and int(version[1] or 0) <= MAX_SCHEMA_MINOR
 
 
 def _parse_json(content: bytes) -> dict[str, Any]:

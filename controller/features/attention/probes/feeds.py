@@ -1,4 +1,4 @@
-"""Detects stale advisory feeds and failing feed sources."""
+"""Detects stale or lost advisory feeds and failing feed sources."""
 
 from collections.abc import Iterator
 
@@ -29,6 +29,14 @@ FEED_UPDATE_FAILED = AttentionKind(
 )
 
 
+def _describe_feed(feed: StaleFeedSignal) -> str:
+    if feed.is_lost:
+        return f"the {feed.ecosystem} feed was lost, for example in a restore"
+    if feed.day:
+        return f"{feed.ecosystem} has no data after {feed.day}"
+    return f"{feed.ecosystem} has only individually imported advisories"
+
+
 @probe()
 def probe_feeds(context: ProbeContext) -> Iterator[Condition]:
     """Yields one condition for all stale feeds and one for all failing sources, as they usually share a cause."""
@@ -38,12 +46,7 @@ def probe_feeds(context: ProbeContext) -> Iterator[Condition]:
         return Condition(kind, context.domain, subject, severity, context.now_ms, message, next_step)
 
     if stale_feeds := [feed for feed in context.signals.read(StaleFeedSignal) if feed.day or feed.is_needed]:
-        feed_list = ", ".join(
-            f"{ecosystem} has no data after {content_date}"
-            if content_date
-            else f"{ecosystem} has only individually imported advisories"
-            for ecosystem, content_date, _ in stale_feeds
-        )
+        feed_list = ", ".join(map(_describe_feed, stale_feeds))
         severity = Severity.MEDIUM if any(feed.is_needed for feed in stale_feeds) else Severity.LOW
         message = (
             f"new vulnerabilities may go undetected ({feed_list}); import a recent advisory archive on this "

@@ -15,7 +15,7 @@ class SbomComponent(NamedTuple):
     source_version: str = ""
     #: The distribution release, such as "12". Empty if unknown, or if this is not an OS package.
     distro_release: str = ""
-    #: True for kernel headers and tools, and for kernels that the host is not running. Advisories do not apply to them.
+    #: True for kernel headers, and for kernels that the host is not running. Advisories do not apply to them.
     is_inactive: bool = False
     #: For a running kernel, the source version of a newer installed kernel. Otherwise empty.
     pending_version: str = ""

@@ -1,7 +1,8 @@
 """Determines which of an SBOM's packages are subject to kernel advisories.
 
-Advisories refer to the kernel's source package, which also produces headers and tools. In addition, old kernels stay
-installed after an upgrade. Such packages are marked inactive: package searches find them, but advisories ignore them.
+Advisories refer to the kernel's source package, which also produces headers and documentation. In addition, old kernels
+stay installed after an upgrade. Such packages are marked inactive: package searches find them, but advisories ignore
+them. Tools such as perf stay active, because feeds record their vulnerabilities under the kernel.
 
 For example, a host has linux-libc-dev and the kernels 6.1.69-1 and 6.1.76-1, and still runs 6.1.69-1. Only that kernel
 is active, and its pending version is 6.1.76-1. A release's SBOM names no running kernel, so all its kernels are active.
@@ -30,6 +31,10 @@ _VERSIONED_IMAGE: Final = re.compile(r"linux-image-(unsigned-)?\d+\.\d+\.\d.*")
 _VENDOR_IMAGE: Final = re.compile(
     r"linux-image-(current|edge|legacy|vendor)-.+|(raspberrypi|nvidia-l4t)-kernel|(proxmox|pve)-kernel-\d+\.\d+\.\d.*"
 )
+#: Any other vendor's image, if it has a kernel's version and comes from none of a distribution's kernel sources.
+_UNUSUAL_IMAGE: Final = re.compile(r"linux-image-.+|(.+-)?kernel(-image)?(-\d.*)?")
+_KERNEL_VERSION: Final = re.compile(r"(\d+:)?[3-9]\.\d+\.\d+.*")
+_DISTRIBUTION_SOURCE: Final = re.compile(r"linux(-\d+\.\d+|-(latest|meta|signed).*)?")
 _MAIN_SOURCE: Final = re.compile(r"linux(-\d+\.\d+)?")
 _SIGNED_SOURCE: Final = re.compile(r"linux-signed(.*?)(?:-amd64|-arm64|-i386)?")
 
@@ -45,17 +50,37 @@ _RPM_RELEASE: Final = re.compile(r"(?P<version>.+?)\.\w+((\+|\.(?=debug$))(?P<fl
 #: The name prefix for a running kernel that no package provides, by package type.
 _PLACEHOLDER_PREFIXES: Final = {"deb": "linux-image-", "rpm": "kernel-"}
 
-#: Headers, tools and documentation of any kernel flavour, such as linux-aws-headers-5.15.0-1051, by package type.
+#: The packages of any kernel flavour that a host does not run, such as linux-aws-headers-5.15.0-1051, by package type.
 _BY_PRODUCTS: Final = {
-    "deb": re.compile(r"linux-(.+-)?(headers|tools|buildinfo|source|lib-rust|libc-dev|dbgsym)(-.+)?"),
-    "rpm": re.compile(r"kernel[\d.]*-(.+-)?(headers|devel|doc|tools|abi|debuginfo)(-.+)?"),
+    "deb": re.compile(r"linux-(.+-)?(headers|buildinfo|source|lib-rust|libc-dev|dbgsym)(-.+)?"),
+    "rpm": re.compile(r"kernel[\d.]*-(.+-)?(headers|devel|doc|abi|debuginfo)(-.+)?"),
 }
+
+#: Further such packages, whose names identify them only if they come from the main kernel source.
+_MAIN_BY_PRODUCTS: Final = re.compile(
+    r"linux-(.+-)?(base|bpf-dev|compiler|config|dbg|doc|kbuild|support|template)(-.+)?"
+)
+
+#: The tools of any kernel flavour. Ubuntu installs them once per kernel, and runs those of the running kernel.
+_TOOLS: Final = re.compile(r"(linux|kernel[\d.]*)-(.+-)?tools(-(?P<kernel>\d+\.\d+\.\d+-\d+))?(-.+)?")
 
 
 def is_kernel_image(component: SbomComponent) -> bool:
     """Returns whether a component is a Debian or Ubuntu kernel image, as opposed to a metapackage or debug symbols."""
-    name = component.package.name
-    return _has_kernel_code(component) and bool(_VERSIONED_IMAGE.fullmatch(name) or _VENDOR_IMAGE.fullmatch(name))
+    is_versioned = _VERSIONED_IMAGE.fullmatch(component.package.name) is not None
+    return _has_kernel_code(component) and (is_versioned or _is_vendor_image(component))
+
+
+def is_kernel_tool(component: SbomComponent) -> bool:
+    """Returns whether a package has programs from the kernel's source, such as perf or bpftool, but no kernel."""
+    type_, _, name = component.package
+    if type_ not in _BY_PRODUCTS or name == component.source or _has_kernel_code(component):
+        return False
+    if type_ == "rpm":
+        has_kernel_source = component.source == "kernel" and not name.startswith("kernel")
+    else:
+        has_kernel_source = _MAIN_SOURCE.fullmatch(component.source) is not None
+    return (has_kernel_source or _TOOLS.fullmatch(name) is not None) and not _is_by_product(component)
 
 
 def is_unpackaged_rpm_kernel(component: SbomComponent) -> bool:
@@ -75,7 +100,7 @@ def resolve_kernels(components: Iterable[SbomComponent], uname: str) -> tuple[Sb
     running = _UNAME.match(uname)
     resolved = {
         component._replace(is_inactive=True)
-        if _is_by_product(component) or (running and _has_kernel_code(component))
+        if _is_by_product(component) or (running and _is_specific_to_a_kernel(component, running["release"]))
         else component
         for component in installed
     }
@@ -95,16 +120,36 @@ def _has_kernel_code(component: SbomComponent) -> bool:
     type_, _, name = component.package
     if type_ == "rpm":
         return bool(_RPM_KERNEL_CODE.fullmatch(name))
-    return type_ == "deb" and bool(_KERNEL_CODE.fullmatch(name) or _VENDOR_IMAGE.fullmatch(name))
+    return type_ == "deb" and bool(_KERNEL_CODE.fullmatch(name) or _is_vendor_image(component))
+
+
+def _is_vendor_image(component: SbomComponent) -> bool:
+    name = component.package.name
+    return bool(
+        _VENDOR_IMAGE.fullmatch(name)
+        or (
+            _UNUSUAL_IMAGE.fullmatch(name)
+            and _KERNEL_VERSION.fullmatch(component.version)
+            and component.source
+            and not _DISTRIBUTION_SOURCE.fullmatch(component.source)
+            and not _is_by_product(component)
+        )
+    )
+
+
+def _is_specific_to_a_kernel(component: SbomComponent, running_release: str) -> bool:
+    """Returns whether a package is a kernel, or has the tools for a kernel other than the running one."""
+    tools = _TOOLS.fullmatch(component.package.name) if component.package.type == "deb" else None
+    if tools and tools["kernel"]:
+        return not f"{running_release}-".startswith(f"{tools['kernel']}-")
+    return _has_kernel_code(component)
 
 
 def _is_by_product(component: SbomComponent) -> bool:
-    """Returns whether a package is built from kernel sources, but contains neither a kernel nor its modules."""
+    """Returns whether a package is built from kernel sources, but serves only to build or debug software."""
     type_, _, name = component.package
-    if type_ == "deb" and name != component.source and _MAIN_SOURCE.fullmatch(component.source):
-        return not _has_kernel_code(component)
-    if type_ == "rpm" and component.source == "kernel" and not name.startswith("kernel"):
-        return True  # For example, bpftool and perf.
+    if type_ == "deb" and _MAIN_SOURCE.fullmatch(component.source) and _MAIN_BY_PRODUCTS.fullmatch(name):
+        return True
     return type_ in _BY_PRODUCTS and bool(_BY_PRODUCTS[type_].fullmatch(name))
 
 

@@ -36,7 +36,7 @@ from controller.features.supply.sboms.version_ranges import InRange
 BoolMask = npt.NDArray[np.bool_]
 
 #: A file with a different schema version is discarded and rebuilt.
-SCHEMA_VERSION: Final = 9
+SCHEMA_VERSION: Final = 10
 
 #: The number of documents per segment. A segment's bitmap is 1 KiB.
 SEGMENT_SIZE: Final = 8192

@@ -55,16 +55,14 @@ def list_feeds(session: Session, **option_values: Any) -> None:
 
 @verbs.create.command("advisories", short_help="Import advisories in the OSV format.")
 @click.argument("path", metavar="FILE")
-@option(
-    "--complete", "Treat the archive as complete even if it is much smaller than the previous archive.", is_flag=True
-)
+@option("--complete", "Treat the archive as complete even if it has too few records.", is_flag=True)
 @options.metadata_reason_option
 def import_advisories(session: Session, path: str, complete: bool) -> None:
     """Import a zip or tar.xz archive of OSV records, or a single record. Advisories are replicated downstream.
 
-    An archive is assumed to be complete for its ecosystems, so packages that it does not mention are considered
-    unaffected. A single JSON record adds only that advisory. A corrupt archive is rejected, and an older archive never
-    overwrites newer records.
+    An ecosystem's whole archive is a complete feed, so packages that it does not mention are considered unaffected. A
+    small archive or a single JSON record adds only its advisories. A corrupt archive is rejected, and an older archive
+    never overwrites newer records.
 
     \b
     souverixctl create advisories all.zip
@@ -106,8 +104,14 @@ def _show_import_result(session: Session, reply: advisory_feed_pb2.ImportAdvisor
         output.warn(f"skipped {record.file}: {record.reason}")
     for ecosystem in reply.partial_ecosystems:
         output.warn(
-            f"the {ecosystem} feed was not marked as refreshed, because the archive is much smaller "
-            "than the previous one; if the archive is complete, import it again with --complete"
+            f"the archive has too few {ecosystem} advisories to be a complete feed, so it rules out no package; "
+            "if it is complete, import it again with --complete"
         )
+    for feed in reply.feeds:
+        if feed.newer_schema_count:
+            output.warn(
+                f"{feed.ecosystem} records with a newer OSV schema, which rule out no package: "
+                f"{feed.newer_schema_count}; upgrade the controller, and import the archive again"
+            )
     for replica in reply.pending_replicas:
         output.warn(f"replica {replica} may not have received the advisories yet")

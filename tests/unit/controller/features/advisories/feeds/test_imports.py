@@ -30,7 +30,7 @@ async def test_cli_imports_and_lists_feeds(root: Controller, tmp_path: Path) -> 
     damaged = await create(pypi_archive(1, 3)[:-9])
     assert damaged.exit_code
     assert "no advisories were imported: the archive is corrupt" in damaged.err
-    good = await create(pypi_archive(1, 3, b"{"))
+    good = await create(pypi_archive(1, 3, b"{"), "--complete")
     assert "3 new or changed" in good.out
     assert "skipped 3.json: the record is not valid JSON" in good.err
     assert "--complete" in (await create(pypi_archive(2, 1))).err

@@ -30,6 +30,8 @@ WITHDRAWAL = osv_record("P-0", modified="2024-01-09T00:00:00Z", withdrawn="2024-
 
 class Store(store.FeedStore):
     def add(self, content: bytes, **options: Any) -> Any:
+        """Imports a file. The first archive is declared complete, because all are tiny."""
+        options.setdefault("complete", not any(state.HasField("archive") for state in self.states().values()))
         (path := self.path.with_suffix(".in")).write_bytes(content)
         return import_into(self, path, NOW_MS, **options).reply
 
@@ -166,6 +168,12 @@ def test_only_a_complete_archive_refreshes_a_feed(one: Store) -> None:
     one.add(pypi_archive(23, 2))
     one.add(pypi_archive(3, 10))
     assert one.has["PyPI"] == (12, 23)
+
+
+@pytest.mark.parametrize(("count", "day"), [(499, None), (500, 3)])
+def test_first_archive_is_complete_only_if_it_is_large(one: Store, count: int, day: int | None) -> None:
+    one.add(pypi_archive(3, count), complete=False)
+    assert one.has == {"PyPI": (count, day)}
 
 
 def test_small_local_import_does_not_hide_the_age_of_the_upstream_feed(stores: list[Store]) -> None:

@@ -372,7 +372,7 @@ async def test_unknown_items_beyond_the_limit_are_not_resolved(root: Controller)
     await wait_for_items(root, MAX_ITEMS, "CVE-2026-2000")
 
 
-async def test_item_with_unknown_exposure_returns_with_its_lost_feed(root: Controller) -> None:
+async def test_item_with_unknown_exposure_outlasts_the_loss_of_its_feed(root: Controller) -> None:
     await declare_releases(root, "1")
     await declare_releases(root, "2", sbom=None)
     await report_sbom(root, "host", complete_sbom("pkg:npm/left@1.0.0"))
@@ -385,11 +385,42 @@ async def test_item_with_unknown_exposure_returns_with_its_lost_feed(root: Contr
         path.unlink()
     await root.start()
     await import_advisories(root, osv_record("NPM-1", osv_affected("npm", "left", "introduced=0 fixed=2.0.0")))
-    await wait_for_items(root, 1, "NPM-1")
+    await wait_for_items(root, 2, "NPM-1")
 
     await import_advisories(root, advisory)
 
     await wait_for_items(root, 2, "cannot determine")
+
+
+@pytest.mark.parametrize("was_stopped", [False, True], ids=["new", "stopped"])
+async def test_replica_that_never_saw_the_affected_node_keeps_the_item(root: Controller, was_stopped: bool) -> None:
+    store = root.config.controller.data_dir / "vulnerability-items.sqlite"
+    await declare_releases(root, "1", "3")
+    await declare_releases(root, "2", sbom=None)
+    for node, version in {"fixed": "1", "n1": "3", "never-affected": "2"}.items():
+        await report_running_version(root, node, version)
+    await import_advisories(root, lib_advisory(1001, "introduced=0 fixed=2"))
+    await wait_for_items(root, 1, "on 1 node")
+    await root.clock.advance(seconds=2)
+    outdated_store = store.read_bytes()
+    await report_running_version(root, "n1", "1")
+    await wait_for_items(root, 1, "on 2 nodes")
+    await report_running_version(root, "n1", "2")
+    await report_running_version(root, "fixed", "3")
+    announced = await wait_for_items(root, 1, "on 1 node; cannot determine")
+    await root.clock.advance(seconds=2)
+    await root.stop()
+    store.unlink()
+    if was_stopped:
+        store.write_bytes(outdated_store)
+
+    await root.start()
+
+    await root.clock.advance(seconds=10)
+    await wait_for_items(root, 1, "on 1 node; cannot determine")
+    assert count_resolved_alerts(root, announced) == 0
+    await report_running_version(root, "n1", "3")
+    await wait_for_items(root, 0)
 
 
 async def test_a_corrupt_item_store_is_replaced(root: Controller) -> None:
@@ -407,7 +438,6 @@ async def test_a_corrupt_item_store_is_replaced(root: Controller) -> None:
         await report_running_version(root, "n1", "2")
     await root.start()
 
-    # Only the new store shows that the node was affected.
     await wait_for_items(root, 1, "on 1 node; cannot determine")
 
 
@@ -436,14 +466,15 @@ async def test_losing_the_feeds_does_not_resolve_items(root: Controller) -> None
     await report_sbom(root, "host", complete_sbom("pkg:pypi/lib@1", "pkg:npm/left@1.0.0"))
     await import_advisories(root, lib_advisory(1001, "introduced=0 fixed=2"))
     announced = await wait_for_items(root, 1)
+    await root.clock.advance(seconds=1)
     await root.stop()
     for path in root.config.controller.data_dir.glob("advisories.sqlite*"):
         path.unlink()
     await root.start()
-    await wait_for_items(root, 0)
+    await wait_for_items(root, 1, "cannot determine")
     assert count_resolved_alerts(root, announced) == 0
     await import_advisories(root, osv_record("NPM-1", osv_affected("npm", "left", "introduced=0 fixed=2.0.0")))
-    await wait_for_items(root, 1, "NPM-1")
+    await wait_for_items(root, 2, "NPM-1")
     assert count_resolved_alerts(root, announced) == 0
 
 

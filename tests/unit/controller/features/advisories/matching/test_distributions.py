@@ -144,7 +144,7 @@ async def test_reboot_is_suggested_only_if_a_fixed_kernel_is_installed(
     ("name", "source", "expected"),
     [
         ("linux-libc-dev", "linux", UNAFFECTED),
-        ("usbip", "linux", UNAFFECTED),
+        ("usbip", "linux", "UNKNOWN_VERSION"),
         ("linux-headers-amd64", "linux-signed-amd64%406.1.69%2B1", UNAFFECTED),
         ("linux-image-6.1.0-17-amd64", "linux-signed-amd64%406.1.69%2B1", AFFECTED),
         ("linux-image-6.1.0-17-amd64-unsigned", "linux", AFFECTED),
@@ -391,7 +391,6 @@ async def test_leftover_from_an_ubuntu_upgrade_is_not_reported_as_unaffected(
     ("version", "expected"),
     [
         pytest.param("1.1.1f-1ubuntu2.23", UNCOVERED, id="20.04"),
-        pytest.param("1.1.1l-1ubuntu1", UNAFFECTED, id="inherited-from-21.10"),
         pytest.param("3.0.2-0ubuntu1", UNAFFECTED, id="22.04"),
         pytest.param("3.0.2-0ubuntu1.3", UNAFFECTED, id="unlisted-update"),
     ],

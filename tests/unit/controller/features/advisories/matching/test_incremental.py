@@ -198,7 +198,7 @@ def test_bogus_distribution_releases_do_not_affect_other_documents(world: World)
     path = world.stores.feeds.path.with_name("all.zip")
     for number, entry in enumerate(entries):
         path.write_bytes(build_zip([osv_record(f"A-{number}", entry)]))
-        import_into(world.stores.feeds, path, NOW_MS)
+        import_into(world.stores.feeds, path, NOW_MS, complete=True)
     world.add([red_hat("1-1", f"9.{100 + n}") for n in range(2 * MAX_ORIGINS)])
     world.matcher.update()
     world.add([red_hat("1-1", "9.4"), pypi("a", "1")])

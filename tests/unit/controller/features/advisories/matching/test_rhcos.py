@@ -32,7 +32,7 @@ OS_RELEASES = {
     "9.6.20250530-0": 'ID="rhel"\nVERSION="9.6.20250530-0 (Plow)"\nVERSION_ID="9.6"\nVARIANT_ID=coreos',
 }
 OLD, FIXED = "5.14.0-427.13.1.el9_4", "5.14.0-427.20.1.el9_4"
-KERNEL_PACKAGES = ("kernel", "kernel-core", "kernel-modules-extra", "python3-perf")
+KERNEL_PACKAGES = ("kernel", "kernel-core", "kernel-modules-extra", "kernel-devel")
 ADVISORY = osv_record(
     KERNEL_CVE,
     *(
