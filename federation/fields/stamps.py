@@ -19,7 +19,16 @@ from federation.events.clock import ms_to_hlc
 from federation.events.codec import Write, as_write, context_from_messages, dot_to_message
 from federation.events.identifiers import Dot, Origin
 from federation.events.invalid_values import MAX_SECONDS, remove_invalid
-from federation.fields.documents import Document, Path, copy_field, digest_path, is_object, iter_paths, to_document
+from federation.fields.documents import (
+    Document,
+    Path,
+    copy_field,
+    digest_path,
+    is_object,
+    is_within,
+    iter_paths,
+    to_document,
+)
 from souverix.internal.v1.event_pb2 import Event, FieldStamps
 
 #: Number of removed fields that keep their stamps: those of the latest removal, and those of earlier ones. A removal
@@ -134,6 +143,20 @@ def find_author(siblings: Iterable[Write], example: Any) -> str:
     values = (value for value in map(read_stamped, siblings) if value is not None and path in value.document)
     changes = (change for value in values for change in value.changes.get(digest_path(path), (value.base,)))
     return max(((change.hlc, change.principal) for change in changes), default=(0, ""))[1]
+
+
+def find_last_change(write: Write, selection: Path) -> Write | None:
+    """Returns the latest change to a write's value at `selection`, or None if that is unknown or was never set."""
+    value = read_stamped(write)
+    if value is None:
+        if write.context:  # An edit without stamps may have changed any field.
+            return None
+        value = read_unstamped(write)
+    changes = list(value.changes.get(digest_path(selection), ()))
+    for path in iter_paths((), value.document):
+        if is_within(path, selection):
+            changes += value.changes.get(digest_path(path), (value.base,))
+    return max(changes, key=lambda change: (change.hlc, change.dot), default=None)
 
 
 def keeps_all_stamps(write: Write) -> bool:

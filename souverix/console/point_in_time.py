@@ -9,7 +9,7 @@ from urllib.parse import parse_qsl, urlencode, urlsplit
 from markupsafe import escape
 
 _ACTION_LINK_PATTERN = re.compile(r'<a [^>]*?href="/do/[^>]*>([^<]*)</a>')
-#: Matches internal links up to their fragment, except the link back to the live view.
+#: Matches internal links up to their fragment, except the links to a live view.
 _LINK_PATTERN = re.compile(r'(<a (?!class="now")[^>]*?href=")([/?](?:&#|[^"#])*)')
 #: Matches GET forms, except the time picker.
 _SEARCH_FORM = re.compile(r'<form(?! class="look-back")(?![^>]*method="post")[^>]*>')

@@ -274,3 +274,16 @@ def test_a_bundle_review_tells_a_merge_from_a_conflict_and_all_waits_for_the_rec
 )
 def test_an_ambiguous_selection_is_rejected(fleet: Fleet, arguments: str) -> None:
     fleet.root.ctl(f"set conflict {arguments}", code=ExitCode.USAGE)
+
+
+def test_why_names_the_author_of_each_field(fleet: Fleet) -> None:
+    fleet.add_node("n1")
+    alice, bob = (fleet.add_user(name, "domain-admin") for name in ("alice", "bob"))
+    fleet.root.ctl("create policy global/radio --config app:channel=6 --config app:power=1 --yes", user=alice)
+    fleet.root.ctl("set policy global/radio --priority 1 --config app:power=2 --yes", user=bob)
+    fleet.advance(seconds=10)
+
+    for key, author, value in (("channel", alice, 6), ("power", bob, 2)):
+        text = fleet.root.ctl(f"describe node n1 --why components.app.configuration.{key}").out
+        assert f"this is the desired value; the node reports {value}\n" in text
+        assert f"user:{author} " in text

@@ -26,7 +26,7 @@ from controller.fleet.held_reports import find_held_report
 from controller.fleet.lifecycle.updates import display_lifecycle
 from controller.fleet.revisions.decisions import RolloutId
 from controller.fleet.revisions.history import read_policy_history
-from controller.fleet.state_view import summarize_names
+from controller.fleet.state_view import get_effective_ms, summarize_names, timestamp
 from controller.fleet.trust_score import TRUST_ASPECTS
 from controller.fleet.twin.component_views import find_primary_component
 from controller.fleet.twin.fields import parse_resource_id
@@ -60,6 +60,7 @@ from federation.events.identifiers import Aspect, Key
 from federation.events.merge import WIN_EXPLANATIONS, Rank, Siblings, find_win_reason
 from federation.fields import documents
 from federation.fields.join import FieldConflict, FieldMerge, merge_fields
+from federation.fields.stamps import find_last_change
 from souverix.field_paths import parse_path
 from souverix.protojson import parse_message
 from souverix.v1 import history_pb2, node_pb2
@@ -113,6 +114,11 @@ COMPONENT_PATHS = {
     "target_version": f"{DESIRED_STATE_PATH}.components.{{}}.target_version",
 }
 
+#: The field of a reported component that corresponds to each field of a desired component.
+_REPORTED_FIELDS = {VERSION_FIELD: "version", "configuration": "configuration"}
+
+_UNKNOWN_AUTHOR_NOTE = "this is the last edit of the resource, and the author of the field is unknown"
+
 #: Maximum length of a path, in bytes. Paths into a configuration are the longest.
 MAX_FIELD_BYTES = 1024
 
@@ -134,7 +140,8 @@ class NodeExplanations(ServicePart):
         location, freshness = require_node(state, subject), get_current_freshness(self._replica)
         reply = node_pb2.ExplainNodeResponse(field=path, as_of_time=freshness.as_of(location.placement.domain))
         node = build_full_node(state, subject, freshness)
-        value = _get_path_value(MessageToDict(node, preserving_proto_field_name=True), path)
+        document = MessageToDict(node, preserving_proto_field_name=True)
+        value = _get_path_value(document, path)
         if path == f"{DESIRED_STATE_PATH}.{VERSION_FIELD}":
             components = node.effective_desired_state.desired_state.components
             primary_component = find_primary_component(node.spec.component_type, node.actual_state, components)
@@ -144,6 +151,12 @@ class NodeExplanations(ServicePart):
             path = f"{DESIRED_STATE_PATH}.{GovernedField(VERSION_FIELD, primary_component)}"
         if value is not None:
             parse_message(value, reply.value)
+        if reported_path := _find_reported_path(path):
+            reply.reported.SetInParent()
+            if (reported_value := _get_path_value(document, reported_path)) is not None:
+                parse_message(reported_value, reply.reported.value)
+            if node.HasField("last_known_time"):
+                reply.reported.last_known_time.CopyFrom(node.last_known_time)
         reply.chain.extend(_Explainer(self._replica, location).explain(path))
         return reply
 
@@ -217,11 +230,11 @@ class _Explainer:
         if merge := merge_fields(key, siblings, rank):
             yield from self._explain_merge(key, merge, role, note, selection)
             return
-        yield self._build_explanation(role, key, winner, note)
+        yield self._build_explanation(role, key, winner, note, selection)
         for sibling in siblings:
             if sibling.dot != winner.dot:
                 reason = f"lost to a concurrent value, which won because {_explain_win(key, rank, winner, sibling)}"
-                yield self._build_explanation(history_pb2.EXPLANATION_ROLE_LOST, key, sibling, reason)
+                yield self._build_explanation(history_pb2.EXPLANATION_ROLE_LOST, key, sibling, reason, selection)
 
     def _explain_merge(
         self, key: Key, merge: FieldMerge, role: history_pb2.ExplanationRole, note: str, selection: documents.Path
@@ -234,7 +247,7 @@ class _Explainer:
         sources = _find_field_sources(merge.value, siblings, selection)
         for write, paths in sources:
             share = f"merged: sets {summarize_names(paths, MAX_LISTED)}" if len(sources) > 1 else ""
-            yield self._build_explanation(role, key, write, "; ".join(filter(None, (note, share))))
+            yield self._build_explanation(role, key, write, "; ".join(filter(None, (note, share))), selection)
         conflicts = [
             conflict
             for conflict in merge.conflicts
@@ -246,7 +259,7 @@ class _Explainer:
             if (reason := _explain_loss(key, rank, conflicts, sibling)) and (
                 flatten_fields(sibling.body(), selection) != value
             ):
-                yield self._build_explanation(history_pb2.EXPLANATION_ROLE_LOST, key, sibling, reason)
+                yield self._build_explanation(history_pb2.EXPLANATION_ROLE_LOST, key, sibling, reason, selection)
 
     def _explain_history(self, key: Key) -> _Explanations:
         """Yields explanations for a node's earlier connectivity modes, phases or attestation states, newest first."""
@@ -276,8 +289,13 @@ class _Explainer:
         else:  # The last edit of the policy awaits approval.
             subject = RolloutId(policy.domain, policy.policy, policy.revision).subject
             key = Key(policy.domain, subject, POLICY_REVISION)
+            edit = self._state.winner(policy.key)
+            is_field_unedited = edit is not None and (
+                flatten_fields(edit.body(), cause.path) == flatten_fields(policy.spec, cause.path)
+            )
             for explanation in self._explain_key(key, role, note):
                 explanation.event.resource = source
+                self._add_change(explanation, policy.key, edit if is_field_unedited else None, cause.path)
                 yield explanation
 
     def _explain_desired_state(self) -> _Explanations:
@@ -298,10 +316,23 @@ class _Explainer:
                 yield from self._explain_key(policy.key, _INPUT)
 
     def _build_explanation(
-        self, role: history_pb2.ExplanationRole, key: Key, write: Write, note: str
+        self, role: history_pb2.ExplanationRole, key: Key, write: Write, note: str, selection: documents.Path = ()
     ) -> history_pb2.Explanation:
         event = build_event_message(self._replica, key, write, write.event())
-        return history_pb2.Explanation(role=role, event=event, note=note)
+        explanation = history_pb2.Explanation(role=role, event=event, note=note)
+        if selection:
+            self._add_change(explanation, key, write, selection)
+        return explanation
+
+    def _add_change(
+        self, explanation: history_pb2.Explanation, key: Key, write: Write | None, selection: documents.Path
+    ) -> None:
+        """Names the author of the field `selection` from the stamps of `write`, or notes that the author is unknown."""
+        if change := write and find_last_change(write, selection):
+            explanation.change.principal, explanation.change.controller = change.principal, change.origin.controller
+            explanation.change.write_time.CopyFrom(timestamp(get_effective_ms(self._state, key, change)))
+        elif write is None or flatten_fields(write.body(), selection):
+            explanation.note = "; ".join(filter(None, (explanation.note, _UNKNOWN_AUTHOR_NOTE)))
 
 
 def _find_field_sources(merged: Write, siblings: Siblings, selection: documents.Path) -> list[tuple[Write, list[str]]]:
@@ -377,6 +408,14 @@ def _resolve_field_path(field: str) -> str:
             )
         descriptor = field_descriptor.message_type
     return path
+
+
+def _find_reported_path(path: str) -> str:
+    """Returns where a node reports the desired value at the valid `path`, or "" if it has no such counterpart."""
+    match parse_path(path.removeprefix("effective_desired_state.")):
+        case ("desired_state", "components", component, field, *keys) if field in _REPORTED_FIELDS:
+            return format_path((ACTUAL_STATE, COMPONENTS_FIELD, component, _REPORTED_FIELDS[field], *keys))
+    return ""
 
 
 def _get_path_value(node: dict[str, Any], path: str) -> Any:

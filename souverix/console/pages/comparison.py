@@ -1,6 +1,5 @@
 """Compares a node's desired and actual state field by field, and finds the source of each desired value."""
 
-import json
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
@@ -8,9 +7,9 @@ from typing import Any, NamedTuple
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
+from souverix.client.explanations import format_value
 from souverix.console.display import enum_label
 from souverix.field_paths import quote_segment
-from souverix.formatting import normalize_numbers
 from souverix.v1 import drift_pb2, node_pb2
 
 
@@ -124,7 +123,7 @@ def _format_actual(drift: drift_pb2.VersionDrift | drift_pb2.ComponentDrift) -> 
 
 def _build_configuration_row(field: drift_pb2.ConfigDifference) -> DriftRow:
     desired, actual = (
-        _format_value(MessageToDict(getattr(field, side))) if field.HasField(side) else "absent"
+        format_value(MessageToDict(getattr(field, side))) if field.HasField(side) else "absent"
         for side in ("desired", "actual")
     )
     path = _get_component_path(field.component, f"configuration.{field.field}")
@@ -179,13 +178,7 @@ def _flatten(document: Mapping[str, Any], prefix: str) -> Iterator[tuple[str, st
         if isinstance(value, dict) and value:
             yield from _flatten(value, f"{path}.")
         else:
-            yield path, _format_value(value)
-
-
-def _format_value(value: Any) -> str:
-    if isinstance(value, str):
-        return value
-    return json.dumps(normalize_numbers(value), ensure_ascii=False, sort_keys=True)
+            yield path, format_value(value)
 
 
 def _is_covered_by_paths(field: str, paths: set[str]) -> bool:

@@ -10,12 +10,13 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.client import AsyncClient
 from souverix.client.absences import Absences, fetch_absences
+from souverix.client.explanations import format_declared_value, format_value, get_author
 from souverix.client.rollouts import is_job
-from souverix.console.display import enum_label, parse_time
+from souverix.console.display import enum_label, humanize_message, parse_time
 from souverix.console.forms.action import ActionButton, get_denial_reason
 from souverix.console.forms.node_actions import COMMANDS, TRANSITIONS
 from souverix.console.lists import Columns, fetch_page
-from souverix.console.pages.comparison import compare
+from souverix.console.pages.comparison import compare, field_label
 from souverix.console.pages.custody import build_chain
 from souverix.console.pages.node_summary import (
     group_fields_by_source,
@@ -141,12 +142,23 @@ async def explain_value(client: AsyncClient, path: Mapping[str, str], query: Map
         node_pb2.ExplainNodeRequest(name=f"nodes/{path['node']}", field=query.get("field", "mode"))
     )
     node = (await client.call(node_pb2.GetNodeRequest(name=f"nodes/{path['node']}"))).node
+    desired_field = reply.field.removeprefix("effective_desired_state.").removeprefix("desired_state.")
+    is_desired = desired_field != reply.field
+    value = format_value(MessageToDict(reply.value)) if reply.HasField("value") else "not set"
     values = {
         "node": node.id,
         "reply": reply,
-        "value": MessageToDict(reply.value) if reply.HasField("value") else "not set",
+        "field": field_label(desired_field) if is_desired else reply.field.rpartition(".")[2].replace("_", " "),
+        "is_desired": is_desired,
+        "value": value if is_desired else humanize_message(value),
+        "reported_value": format_value(MessageToDict(reply.reported.value)),
         "chain": [
-            (enum_label(link, "role"), link.event, summarize_record(link.event), link.note) for link in reply.chain
+            (
+                link,
+                get_author(link),
+                format_declared_value(link.event, reply.field) or humanize_message(summarize_record(link.event)),
+            )
+            for link in reply.chain
         ],
     }
     return PageView("why", "Value origin", values, node.domain)

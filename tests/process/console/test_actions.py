@@ -83,7 +83,7 @@ def test_node_page_shows_drift_and_the_source_of_each_desired_value(harness: Con
     harness.ctl("set", "domain", ZONE, "--no-observe-only")
     harness.waits_for(f"/nodes/{FIRST}", "autonomous action")
     harness.ctl("set", "desired-state", FIRST, "--version", "app=2.0")
-    harness.waits_for(f"/nodes/{FIRST}", "version 2.0 by user:operator why?")
+    harness.waits_for(f"/nodes/{FIRST}", "version 2.0 by the node's override, last edited by user:operator why?")
 
 
 def test_node_packages_are_searchable(harness: ConsoleHarness) -> None:

@@ -3,7 +3,6 @@
 With --why, the controller explains how a field got its value.
 """
 
-import json
 import shlex
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -39,6 +38,7 @@ from souverix.cli.results import (
     Columns,
     age,
     build_status_cell,
+    cell,
     enum_cell,
     flags_cell,
     format_due_time,
@@ -51,6 +51,7 @@ from souverix.cli.results import (
 )
 from souverix.cli.session import Session
 from souverix.client.aspects import UNKNOWN_ASPECTS
+from souverix.client.explanations import format_declared_value, format_value, get_author
 from souverix.client.gauges import format_gauges
 from souverix.client.software import (
     build_software_rows,
@@ -60,8 +61,7 @@ from souverix.client.software import (
     reported_versions,
 )
 from souverix.client.waits import has_unstated_end, name_waiting_change
-from souverix.field_paths import parse_path
-from souverix.formatting import enum_field_name, format_count, normalize_numbers
+from souverix.formatting import enum_field_name, format_count
 from souverix.settings.applications import REMOVALS
 from souverix.settings.options import option
 from souverix.trust.documents import sha256_digest, struct_to_document
@@ -104,22 +104,6 @@ class _ComponentComparison(NamedTuple):
     actual: str
 
 
-def _format_declared_value(event: history_pb2.NodeEvent, field: str) -> str:
-    """Formats the value that an event assigns to a desired-state field. Falls back to the event's full content if the
-    field is absent.
-    """
-    value: Any = MessageToDict(event.document)
-    for key in parse_path(field.removeprefix("effective_desired_state.desired_state.")):
-        if not (isinstance(value, dict) and key in value):
-            return format_event_content(event)
-        value = value[key]
-    return f"{key}={_format_value(value)}"
-
-
-def _format_value(value: Any) -> str:
-    return value if isinstance(value, str) else json.dumps(normalize_numbers(value), ensure_ascii=False)
-
-
 def _format_last_update(component: node_pb2.ComponentState) -> str:
     """Formats a component's latest update, such as "2.0.1 ROLLED_BACK 5m ago: health check failed"."""
     if not component.updates:
@@ -154,9 +138,9 @@ def _build_component_columns(node: node_pb2.Node) -> Columns:
 EXPLANATION_COLUMNS: Columns = {
     "ROLE": lambda reason: enum_field_name(reason, "role").lower(),
     "SOURCE": "event.resource",
-    "TIME": "event.write_time",
-    "BY": "event.principal",
-    Minor("CONTROLLER"): "event.controller",
+    "TIME": lambda reason: cell(get_author(reason), "write_time"),
+    "BY": lambda reason: get_author(reason).principal,
+    Minor("CONTROLLER"): lambda reason: get_author(reason).controller,
     Abridged("CONTENT"): lambda reason: format_event_content(reason.event),
     "NOTE": "note",
 }
@@ -499,6 +483,13 @@ def _show_timeline(session: Session, timeline: node_pb2.ListEventsResponse) -> N
     print_gap_notes(session, timeline)
 
 
+def _describe_reported_value(reported: node_pb2.ReportedValue) -> str:
+    value = format_value(MessageToDict(reported.value)) if reported.HasField("value") else "no value"
+    if reported.HasField("last_known_time"):
+        return f"this is the desired value; {age(reported, 'last_known_time')} ago, the node reported {value}"
+    return f"this is the desired value; the node reports {value}"
+
+
 def _explain_field(session: Session, request: node_pb2.ExplainNodeRequest) -> None:
     reply = session.connection.call(request)
 
@@ -509,9 +500,16 @@ def _explain_field(session: Session, request: node_pb2.ExplainNodeRequest) -> No
                 session.output.line(line)
         else:
             value = MessageToDict(reply.value) if reply.HasField("value") else "not set"
-            session.output.line(f"{reply.field}: {_format_value(value)}")
+            session.output.line(f"{reply.field}: {format_value(value)}")
+        if reply.HasField("reported"):
+            session.output.line(_describe_reported_value(reply.reported))
         session.output.line()
-        columns = {**EXPLANATION_COLUMNS, "CONTENT": lambda reason: _format_declared_value(reason.event, reply.field)}
+        columns = {
+            **EXPLANATION_COLUMNS,
+            "CONTENT": lambda reason: (
+                format_declared_value(reason.event, reply.field) or format_event_content(reason.event)
+            ),
+        }
         show_table(session, columns, reply.chain, "no event has affected this field")
 
     present(session, reply, show)

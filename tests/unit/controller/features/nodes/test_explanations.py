@@ -60,6 +60,8 @@ async def test_an_unapproved_edit_is_reported_but_does_not_explain_the_version(u
     assert [link.event.resource for link in reply.chain] == [NAME]
     assert '"2.0"' in str(reply.chain)
     assert '"3.0"' not in str(reply)
+    assert not reply.chain[0].HasField("change")
+    assert "the author of the field is unknown" in reply.chain[0].note
     node = (await upgraded.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))).node
     assert node.drift.delays[-1].message.endswith("of global/r1 awaits approval")
 
