@@ -10,6 +10,7 @@ from controller.features.outages.consequences import add_consequences
 from controller.features.outages.decisions import DecisionReader
 from controller.features.outages.history import LinkHistory
 from controller.features.outages.periods import NEVER, OutagePeriod, find_outage_events, has_delayed_events
+from controller.features.outages.statuses import add_statuses
 from controller.features.peers.api import ControllerService
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import parse_resource_id
@@ -96,6 +97,7 @@ class OutageService(ServicePart):
             # Tie the next page to the same outage, even if another outage starts in the meantime.
             time_ms = period.start_ms if period.end_ms != NEVER else get_current_freshness(self._replica).now_ms
             reply.next_page_token = page.token(f"{time_ms}/{last_cursor.stream.lane:d}/{last_cursor.encode()}")
+        await add_statuses(reply.decisions, self._state, event_ranges)
         if decisions.reader.missing_count:
             reply.gaps.append(
                 "some events are missing because they were pruned from the log or written by a newer release"

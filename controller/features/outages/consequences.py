@@ -39,17 +39,12 @@ async def add_consequences(
     """
     consequences = reply.consequences
     consequences.SetInParent()
-    conflicts = await _find_conflicts(state, event_ranges)
-    for conflict_id in conflicts[:MAX_LISTED]:
+    conflicts = await find_conflicts(state, event_ranges)
+    for conflict_id, _ in conflicts[:MAX_LISTED]:
         if not budget.try_add(conflict := build_conflict_message(state, conflict_id)):
             break
         consequences.conflicts.append(conflict)
-    unconfirmed_resources = {
-        audit_resource_name(key.domain, key.subject)
-        for stream, sequences in event_ranges.items()
-        async for key, sequence in _iterate_cooperatively(state.confirmations.unconfirmed.get(stream, {}).items())
-        if sequence in sequences
-    }
+    unconfirmed_resources = {name async for _, name in iter_unconfirmed(state, event_ranges)}
     consequences.unconfirmed_resources.extend(sorted(unconfirmed_resources)[:MAX_LISTED])
     commands = [command async for command in _find_undelivered_commands(state, event_ranges)]
     consequences.undelivered_commands.extend(commands[:MAX_LISTED])
@@ -62,8 +57,18 @@ async def add_consequences(
             reply.gaps.append(f"only {listed_count} of {total} {noun} are shown")
 
 
-async def _find_conflicts(state: FederationState, event_ranges: Mapping[StreamId, range]) -> list[str]:
-    """Returns the IDs of the conflicts that involve any of `event_ranges`, open ones first and merges last."""
+async def iter_unconfirmed(
+    state: FederationState, event_ranges: Mapping[StreamId, range]
+) -> AsyncIterator[tuple[StreamId, str]]:
+    """Yields the stream and the resource name of each unconfirmed write among `event_ranges`."""
+    for stream, sequences in event_ranges.items():
+        async for key, sequence in _iterate_cooperatively(state.confirmations.unconfirmed.get(stream, {}).items()):
+            if sequence in sequences:
+                yield stream, audit_resource_name(key.domain, key.subject)
+
+
+async def find_conflicts(state: FederationState, event_ranges: Mapping[StreamId, range]) -> list[tuple[str, Key]]:
+    """Returns the IDs and keys of the conflicts that involve any of `event_ranges`, open ones first and merges last."""
     matches = []
     async for conflict_id, (key, write) in _iterate_cooperatively(state.conflicts.recorded.items()):
         record = write.body_as(CONFLICT)
@@ -71,8 +76,8 @@ async def _find_conflicts(state: FederationState, event_ranges: Mapping[StreamId
             _contains_event(event_ranges, key, Origin(sibling.controller, sibling.incarnation), sibling.sequence)
             for sibling in record.siblings
         ):
-            matches.append((state.conflicts.open_keys.get(key) != conflict_id, record.merged, conflict_id))
-    return [conflict_id for *_, conflict_id in sorted(matches)]
+            matches.append((state.conflicts.open_keys.get(key) != conflict_id, record.merged, conflict_id, key))
+    return [(conflict_id, key) for *_, conflict_id, key in sorted(matches)]
 
 
 async def _find_undelivered_commands(

@@ -1,17 +1,24 @@
 """The outages page: when a domain was disconnected from its parent, and what each side changed in the meantime."""
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 
 from souverix.client import AsyncClient
+from souverix.console.display import enum_label
 from souverix.console.forms.action import get_denial_reason
 from souverix.console.lists import Columns, fetch_page, paginate
 from souverix.console.pages import audit
 from souverix.console.view import PageView
-from souverix.v1 import domain_pb2, outage_pb2
+from souverix.v1 import audit_pb2, domain_pb2, outage_pb2
 
 #: Number of outages shown for each downstream site. The site's own page lists all of them.
 OUTAGES_PER_SITE = 5
+
+
+def _read_entry(cell: Callable[[audit_pb2.AuditEntry], object], decision: outage_pb2.OutageDecision) -> object:
+    return cell(decision.entry)
+
 
 COLUMNS: Columns = {
     "Start": lambda outage: outage.start_time,
@@ -19,6 +26,11 @@ COLUMNS: Columns = {
     "Planned": lambda outage: "yes" if outage.planned else "no",
     "Controller": lambda outage: outage.controller,
     "Parent": lambda outage: outage.parent_controller,
+}
+
+DECISION_COLUMNS: Columns = {
+    **{heading: partial(_read_entry, cell) for heading, cell in audit.COLUMNS.items()},
+    "Status": lambda decision: enum_label(decision, "status"),
 }
 
 SITE_COLUMNS: Columns = {
@@ -49,8 +61,7 @@ async def show_outages(client: AsyncClient, path: Mapping[str, str], query: Mapp
                 name=name, time={"seconds": int(max_start_time)} if max_start_time else None
             ),
             query,
-            audit.COLUMNS,
-            rows=lambda reply: [decision.entry for decision in reply.decisions],
+            DECISION_COLUMNS,
         )
     sites = sorted(
         (

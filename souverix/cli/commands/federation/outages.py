@@ -12,7 +12,7 @@ from souverix.cli.output.times import format_time, time_ago
 from souverix.cli.requests import apply_options
 from souverix.cli.results import Columns, present, show_table
 from souverix.cli.session import Session
-from souverix.formatting import format_duration
+from souverix.formatting import enum_field_name, format_duration
 from souverix.settings.options import option
 from souverix.v1 import outage_pb2
 
@@ -125,6 +125,9 @@ def _show_decision(session: Session, decision: outage_pb2.OutageDecision) -> Non
     print_line(f"  {time}", record.principal, f"{record.verb} {record.resource}", f"at {entry.controller}")
     fallback = f"not available on this controller; query {entry.controller}" if decision.derived else "not recorded"
     print_line(f"    reason: {record.justification or record.message or fallback}")
+    if decision.status:
+        conflict = f" ({decision.conflict})" if decision.conflict else ""
+        print_line(f"    status: {enum_field_name(decision, 'status').lower().replace('_', ' ')}{conflict}")
     for text in format_audit_changes(entry):
         print_line(f"    {text}")
 

@@ -13,7 +13,8 @@ from controller.rpc import history
 from controller.rpc.paging import encode_token, query_digest
 from federation.events.aspects import ACTUAL_STATE, JOIN_TOKEN
 from federation.events.identifiers import Key
-from souverix.v1 import conflict_pb2, controller_pb2, node_pb2
+from souverix.formatting import enum_field_name
+from souverix.v1 import conflict_pb2, controller_pb2, node_pb2, outage_pb2
 from tests.support.fakes.memory_channel import MemoryLink
 from tests.unit.controller.linked_federation import run_controller_tree
 from tests.unit.controller.neighbours import Neighbours, request_for
@@ -97,6 +98,13 @@ async def test_each_outage_lists_the_decisions_that_affect_the_zone(fleet: Fleet
         assert bool((await fleet.report(at)).gaps) == (at == "global")
 
 
+def list_statuses(report: outage_pb2.ExplainOutageResponse) -> set[tuple[bool, str]]:
+    """Returns the statuses of the decisions, each with whether it was made upstream."""
+    return {
+        (decision.upstream, enum_field_name(decision, "status")) for decision in report.decisions if decision.status
+    }
+
+
 async def test_open_issues_are_listed_until_resolved(fleet: Fleet) -> None:
     await fleet.as_root(
         ZONE, "CreateNode", node_id="n1", desired_state={"components": {"app": {"target_version": "1"}}}
@@ -111,6 +119,7 @@ async def test_open_issues_are_listed_until_resolved(fleet: Fleet) -> None:
         assert "changes made at zone-a-control or on its side of the link may be missing" in report.gaps[0]
         assert report.consequences.unconfirmed_resources == ["nodes/n1"]
         assert report.consequences.backlog.version_updates == 1
+        assert list_statuses(report) == {(True, "UNCONFIRMED")}
     for at in ENDS:
         report = await fleet.report(at)
         assert decided_resources(report) == {"n1", "^n1", f"^{issued.id}"}
@@ -124,12 +133,14 @@ async def test_open_issues_are_listed_until_resolved(fleet: Fleet) -> None:
         assert [conflict.state for conflict in after.conflicts] == [conflict_pb2.CONFLICT_STATE_OPEN]
         assert [undelivered.name for undelivered in after.undelivered_commands] == [issued.name]
         assert not after.unconfirmed_resources
+        assert list_statuses(report) == {(True, "OVERRULED")}
     await fleet.change(ZONE, "4")
     await fleet.as_root(ZONE, "CancelCommand", name=issued.name)
     await fleet.wait(1)
     after = (await fleet.report(ZONE)).consequences
     assert [conflict.state for conflict in after.conflicts] == [conflict_pb2.CONFLICT_STATE_RESOLVED]
     assert not after.undelivered_commands
+    assert list_statuses(await fleet.report(ZONE)) == {(False, "CONFLICT_RESOLVED"), (True, "CONFLICT_RESOLVED")}
     async with fleet.outage():
         assert not (await fleet.report(ZONE)).consequences.conflicts
 
