@@ -23,7 +23,7 @@ import numpy as np
 from controller.fleet.assignment.record import read_assignment, serialize_outline
 from controller.fleet.assignment.redundancy_groups import ComponentActivity, read_component_activity
 from controller.fleet.attestation.record import get_recorded_integrity
-from controller.fleet.desired.change_rules import DEFAULT_UPDATE_S, estimate_update_s
+from controller.fleet.desired.change_rules import find_usual_update_s
 from controller.fleet.held_reports import select_latest_report
 from controller.fleet.lifecycle.updates import UNSUCCESSFUL_STATES, display_lifecycle
 from controller.fleet.state_view import (
@@ -241,7 +241,8 @@ class NodeSummary(NamedTuple):
     battery_pct: Annotated[
         UInt8, Field("actual_state.runtime.battery_pct", "battery", copied=True, at_most=100, unset_as=100)
     ] = 255
-    usual_update_s: UInt16 = DEFAULT_UPDATE_S
+    #: Zero if the node has reported no successful update.
+    usual_update_s: UInt16 = 0
     #: The components that the node reports as installed.
     installed: Annotated[
         tuple[InstalledComponent, ...],
@@ -540,7 +541,7 @@ def _derive_component_fields(bodies: Bodies) -> dict[str, Any]:
         if actual.HasField("change_time"):
             fields["change_ms"] = actual.change_time.ToMilliseconds()
         if actual.components:
-            fields["usual_update_s"] = estimate_update_s(actual)
+            fields["usual_update_s"] = find_usual_update_s(actual)
             latest_states = {update.state for component in actual.components for update in component.updates[:1]}
             fields["component_activity"] = read_component_activity(actual)
             if node_pb2.UPDATE_STATE_STUCK in latest_states:

@@ -103,7 +103,7 @@ def test_diff_plans_the_revert_of_a_manual_change(repository: Repository, nodes:
     assert plan.splitlines() == [
         "~ policy global/sip",
         "    spec.components.app.configuration.expires: 300 → 600",
-        "    plan: updates 2 nodes in about 20m",
+        "    plan: updates 2 nodes (duration unknown)",
         "      wave 1 (canary): 1 node",
         "      wave 2: 1 node",
     ]
@@ -489,7 +489,7 @@ def test_a_dry_run_shows_the_plan_of_a_job(fleet: Fleet) -> None:
 
     fleet.advance(seconds=3)
     assert plan("--wave 'id = n1' --soak-time 5m").splitlines()[:3] == [
-        "plan: runs on 2 nodes in about 30m",
+        "plan: runs on 2 nodes (duration unknown)",
         "  wave 1: 1 node",
         "  wave 2: 1 node",
     ]

@@ -120,20 +120,31 @@ def plan_rollout(
         else:
             waves[is_ready.argmax()] = 0  # The rollout would pick a canary from a later wave.
 
-    node_times_s = snapshot.column("usual_update_s", rows) + get_step_limits(strategy).soak_ms / 1000
-    duration_s = 0.0
     for index, wave in enumerate([*strategy.waves, None]):
         in_wave = waves == index
         node_count, ready_count = int(in_wave.sum()), int(is_ready[in_wave].sum())
         plan.waves.add(name=wave.name if wave else "", ready=ready_count, deferred=node_count - ready_count)
-        if node_count:
-            duration_s += float(node_times_s[in_wave].sum()) / min(disruption_budget(strategy), node_count)
         if wave:
             best_case = RolloutWaveCounts(succeeded=node_count)
             if shortfall := explain_unfinished_wave(wave, best_case):
                 blockers.append(f"{wave_display_name(wave, index)} would stall with {shortfall}")
-    plan.estimated_duration.FromSeconds(round(duration_s))
+    if (duration_s := _estimate_duration_s(snapshot, strategy, rows, waves)) is not None:
+        plan.estimated_duration.FromSeconds(round(duration_s))
     return plan, blockers
+
+
+def _estimate_duration_s(snapshot: Snapshot, strategy: RolloutStrategy, rows: Rows, waves: Rows) -> float | None:
+    """Estimates a rollout's duration from earlier updates of its nodes. Returns None if none of them has had one.
+
+    A node without an earlier update is assumed to take the median time of the others.
+    """
+    usual_s = snapshot.column("usual_update_s", rows)
+    if not usual_s.any():
+        return None
+    update_times_s = np.where(usual_s, usual_s, np.median(usual_s[usual_s > 0]))
+    node_times_s = update_times_s + get_step_limits(strategy).soak_ms / 1000
+    times_by_wave_s = (node_times_s[waves == wave] for wave in np.unique(waves))
+    return sum(float(times_s.sum()) / min(disruption_budget(strategy), len(times_s)) for times_s in times_by_wave_s)
 
 
 def _select_first_starts(waves: Rows, is_ready: Mask, is_eligible: Mask) -> list[int]:

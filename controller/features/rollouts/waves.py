@@ -10,6 +10,7 @@ import numpy.typing as npt
 from controller.fleet.assignment.redundancy_groups import REACHABLE_MODES
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.desired.change_rules import (
+    DEFAULT_UPDATE_S,
     ConstraintLevel,
     check_levels,
     find_allowed_period,
@@ -140,7 +141,8 @@ def _can_start_update(
             remaining_s[index] = (period.end_ms - snapshot.now_ms) / 1000
         min_battery_pct[index] = get_required_battery_pct(levels)
         needs_live[index] = any(level.constraints.requires_online for level in levels)
-    is_allowed: npt.NDArray[np.bool_] = snapshot.column("usual_update_s", rows) <= remaining_s[code_index]
+    usual_s = snapshot.column("usual_update_s", rows)
+    is_allowed: npt.NDArray[np.bool_] = np.where(usual_s, usual_s, DEFAULT_UPDATE_S) <= remaining_s[code_index]
     if checks_conditions:
         is_allowed &= snapshot.column("battery_pct", rows) >= min_battery_pct[code_index]
         is_allowed &= (snapshot.column("mode", rows) == Mode.LIVE) | ~needs_live[code_index]

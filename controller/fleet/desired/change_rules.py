@@ -182,7 +182,12 @@ def get_required_battery_pct(levels: Iterable[ConstraintLevel]) -> int:
 
 
 def estimate_update_s(report: node_pb2.ActualState) -> int:
-    """Estimates a node's update duration as the median of its successful updates, excluding soak time."""
+    """Returns the time that a maintenance window must have left for a node's update."""
+    return find_usual_update_s(report) or DEFAULT_UPDATE_S
+
+
+def find_usual_update_s(report: node_pb2.ActualState) -> int:
+    """Returns the median duration of a node's successful updates, excluding soak time, or 0 if it has had none."""
     durations_s = [
         (update.soak_start_time.seconds or update.update_time.seconds) - update.start_time.seconds
         for component in report.components
@@ -190,7 +195,7 @@ def estimate_update_s(report: node_pb2.ActualState) -> int:
         if update.state == node_pb2.UPDATE_STATE_SUCCEEDED
     ]
     plausible_s = [seconds for seconds in durations_s if 0 <= seconds <= MAX_UPDATE_S]
-    return max(1, statistics.median_high(plausible_s)) if plausible_s else DEFAULT_UPDATE_S
+    return max(1, statistics.median_high(plausible_s)) if plausible_s else 0
 
 
 def _describe_observe_only(domain: str, spec: domain_pb2.DomainSpec) -> str:

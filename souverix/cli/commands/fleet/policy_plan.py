@@ -105,7 +105,10 @@ def _format_rollout_plan(plan: plan_pb2.RolloutPlan, verb: str) -> Iterator[str]
 
 def _format_waves(plan: plan_pb2.RolloutPlan, verb: str, noun: str) -> Iterator[str]:
     nodes = format_count(sum(wave.ready + wave.deferred for wave in plan.waves), noun)
-    yield f"plan: {verb} {nodes} in about {format_whole_duration(duration_seconds(plan.estimated_duration))}"
+    if plan.HasField("estimated_duration"):
+        yield f"plan: {verb} {nodes} in about {format_whole_duration(duration_seconds(plan.estimated_duration))}"
+    else:
+        yield f"plan: {verb} {nodes} (duration unknown)"
     for wave_number, wave in enumerate(plan.waves, 1):
         name = f" ({wave.name})" if wave.name else ""
         yield f"  wave {wave_number}{name}: {_describe_nodes(wave)}"

@@ -79,7 +79,17 @@ async def test_waves_count_only_the_nodes_that_would_change(controller: Controll
     reply = await preview(controller, waves=[{"node_filter": "id = n1"}], max_unavailable=2, soak_time={"seconds": 10})
     assert (waves_in(reply), reply.blockers) == ([(1, 0), (3, 1)], [])
     assert [(domain.name, domain.ready, domain.deferred) for domain in reply.plan.domains] == [(ROOT, 4, 1)]
-    assert reply.plan.estimated_duration.seconds == 3 * (600 + 10)
+    assert not reply.plan.HasField("estimated_duration")
+
+
+async def test_nodes_without_an_earlier_update_are_assumed_to_take_as_long_as_the_others(
+    controller: Controller,
+) -> None:
+    await add_nodes(controller, "n1", "n2", "n3", "n4")
+    times = {"start_time": {"seconds": 1000}, "update_time": {"seconds": 1040}}
+    await add(controller, "timed", updates=[{"version": "1.0", "state": "UPDATE_STATE_SUCCEEDED", **times}])
+    reply = await preview(controller, waves=[{"node_filter": "id = n1"}], max_unavailable=2, soak_time={"seconds": 10})
+    assert reply.plan.estimated_duration.seconds == 3 * (40 + 10)
 
 
 async def test_a_plan_includes_nodes_that_were_just_created(controller: Controller) -> None:
