@@ -213,6 +213,8 @@ class BundleFiles[File: _Named]:
         """Returns a note for each rejected or blocked file that is not needed."""
         return [
             f"{file.name}: a newer bundle replaces it"
+            if self._headers[file].exporter
+            else f"{file.name}: its content is unknown, but it is named like a bundle that a newer one replaces"
             for file in (*self._rejections, *find_blocked(results))
             if self._is_replaced(file, results)
         ]

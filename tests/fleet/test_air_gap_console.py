@@ -245,8 +245,9 @@ def test_old_damaged_and_foreign_files_on_the_same_drive_are_skipped(
     browser = open_console(island)
 
     review = browser.upload(*files, empty, truncated, *fleet.root.export_bundle(island))
-    for file in (files[1], empty, truncated):
+    for file in (files[1], truncated):
         assert f"{file.name}: a newer bundle replaces it" in visible_text(review)
+    assert f"{empty.name}: its content is unknown" in visible_text(review)
     assert 'class="alert verbatim"' not in review.text
     assert f"skipped, addressed to {fleet.root.id}" in review.text
     browser.confirm(review)

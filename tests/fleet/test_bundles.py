@@ -126,7 +126,8 @@ def test_damaged_files_do_not_block_their_replacement(
 
     for file, reason in ((empty, "NOT_A_BUNDLE"), (truncated, "BUNDLE_TRUNCATED")):
         assert f"{file.name}: skipped, {reason}" in output.err
-        assert f"{file.name}: a newer bundle replaces it" in output.err
+    assert f"{truncated.name}: a newer bundle replaces it" in output.err
+    assert f"{empty.name}: its content is unknown" in output.err
     assert ("policy global/sip created" in output.out) == (mode != "--yes")
     assert ("sip" in policy_versions(island, "global")) == (mode != "--dry-run")
     fleet.advance(seconds=1)

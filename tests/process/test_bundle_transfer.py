@@ -119,7 +119,7 @@ def test_a_site_recovers_from_damaged_transfers_without_help(root: Site, island:
     island.receive(".partial.svxb", b"")
     (island.inbox / "link.svxb").symlink_to(intact)
 
-    assert f"{lost.name}: a newer bundle replaces it" in island.start("souverix-inbox@import")
+    assert f"{lost.name}: its content is unknown" in island.start("souverix-inbox@import")
     island.ctl("get", "policy", "global/till")
     assert {file.name for file in island.inbox.iterdir()} == {".partial.svxb", "link.svxb"}
     assert island.list_files("pending") == island.list_files("rejected") == set()

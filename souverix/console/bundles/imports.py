@@ -141,13 +141,15 @@ class Import(Transfer):
             raise ClientError("the controller did not send a preview", "upload the files again")
         except ApiError as error:
             file = files[min(len(results), len(files) - 1)]
+            warning = f"{file.name}: skipped. {describe_error(error).removesuffix('.')}"
             try:
-                self.warnings.append(bundle.skip_rejected(file, error))
+                bundle.skip_rejected(file, error)
             except ApiError:
                 hint = " Use the command line for this file." * (error.reason in RECOVERY_REASONS)
                 raise ClientError(
                     f"nothing was imported, because a file could not be reviewed. {describe_error(error)}{hint}"
                 ) from error
+            self.warnings.append(warning)
         return None
 
     async def _import(self, *, pause_rollouts: bool) -> None:

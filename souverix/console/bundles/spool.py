@@ -1,11 +1,12 @@
 """Temporary storage for bundle files on their way between a browser and the controller."""
 
 import asyncio
+import io
 import os
 import shutil
 import tempfile
 import threading
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Buffer, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from operator import methodcaller
@@ -35,6 +36,23 @@ class SpooledFile:
     name: str
     offset: int
     size_bytes: int = 0
+
+
+class _FileReader(io.RawIOBase):
+    """Reads `size_bytes` from the storage's position, so that a short file does not continue with the next one."""
+
+    def __init__(self, storage: BinaryIO, size_bytes: int) -> None:
+        self._storage, self._remaining_bytes = storage, size_bytes
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Buffer, /) -> int:
+        view = memoryview(buffer)
+        data = self._storage.read(min(len(view), self._remaining_bytes))
+        view[: len(data)] = data
+        self._remaining_bytes -= len(data)
+        return len(data)
 
 
 class Spool:
@@ -78,8 +96,10 @@ class Spool:
         self.size_bytes += len(data)
 
     async def parse[T](self, file: SpooledFile, read: Callable[[BinaryIO], T]) -> T:
-        """Calls `read` in a thread to parse the beginning of a file. The next file follows without an EOF."""
-        return await self._run_at(file.offset, read)
+        """Calls `read` in a thread to parse the beginning of a file."""
+        return await self._run_at(
+            file.offset, lambda storage: read(io.BufferedReader(_FileReader(storage, file.size_bytes)))
+        )
 
     async def iter_chunks(self, file: SpooledFile) -> AsyncIterator[bytes]:
         """Yields the content of a file."""

@@ -1,6 +1,7 @@
 """A release crosses an air gap in a real browser, and the site's return bundle comes back the same way."""
 
 import random
+import re
 from pathlib import Path
 
 from axe_playwright_python.base import AXE_SCRIPT
@@ -84,6 +85,16 @@ def test_a_release_is_exported_reviewed_and_imported(browser: Browser, tmp_path:
             check_accessibility(at_island)
 
             at_island.get_by_role("button", name="Close").click()
+            unrelated, lost = tmp_path / "empty.svxb", tmp_path / "global-control-to-island-control-0.svxb"
+            unrelated.touch()
+            lost.touch()
+            upload(at_island, [corrupt, lost, unrelated, first, *others])
+            review = at_island.locator("main")
+            expect(review).to_contain_text(f"{lost.name}: its content is unknown")
+            expect(at_island.get_by_text("a newer bundle replaces it")).to_contain_text([corrupt.name])
+            expect(review).not_to_contain_text(re.compile(f"{unrelated.name}: a newer|BUNDLE_|_BUNDLE"))
+
+            at_island.get_by_role("button", name="Discard").click()
             upload(at_island, [first, *others])
             expect(at_island.get_by_role("row", name="gateway 7.1").first).to_be_visible()
             check_accessibility(at_island)
