@@ -149,7 +149,8 @@ def export_csv(view: PageView, key: str, name: str) -> Response:
     columns = listings[key].columns
 
     async def generate_csv() -> AsyncIterator[str]:
-        yield _format_csv([columns])
+        # Without the byte order mark, Excel reads the file in the system's legacy encoding.
+        yield "\N{BYTE ORDER MARK}" + _format_csv([columns])
         async for rows in listings[key].read_all():
             yield _format_csv([cell(row) for cell in columns.values()] for row in rows)
 

@@ -170,7 +170,7 @@ def links(page: httpx.Response, text: str) -> list[httpx.URL]:
 
 def rows_of(export: httpx.Response) -> list[dict[str, str]]:
     assert export.headers["content-type"].startswith("text/csv"), export.url
-    return list(csv.DictReader(export.text.splitlines(keepends=True)))
+    return list(csv.DictReader(export.content.decode("utf-8-sig").splitlines(keepends=True)))
 
 
 def test_every_attention_kind_has_a_location_and_a_working_action_link(stage: SampleFederation) -> None:
@@ -324,7 +324,7 @@ def test_the_next_page_and_the_export_keep_filter_and_order(stage: SampleFederat
         for identifier in ids:
             client.call(node_pb2.DeleteNodeRequest(name=f"nodes/{identifier}"))
     assert nodes_on(first) + nodes_on(second) == ids
-    assert [row["Node"] for row in csv.DictReader(export.splitlines())] == ids
+    assert [row["Node"] for row in csv.DictReader(export.removeprefix("\ufeff").splitlines())] == ids
 
 
 def test_user_with_two_zones_gets_links_to_both_but_not_to_their_parent(stage: SampleFederation) -> None:

@@ -6,6 +6,7 @@ from urllib.parse import parse_qsl
 
 import pytest
 
+from souverix.cli.output.csv_writer import format_csv
 from souverix.client import AsyncClient, BadInput, Context
 from souverix.console.lists import PAGE_SIZE, Listing, export_csv, paginate
 from souverix.console.pages.nodes import fetch_node_page
@@ -16,7 +17,8 @@ from souverix.v1 import node_pb2
 async def exported_rows(listing: Listing) -> list[list[str]]:
     response: Any = export_csv(PageView("", "", {"rows": listing}), "page", "rows")
     text = "".join([part async for part in response.body_iterator])
-    return list(csv.reader(text.splitlines(keepends=True)))
+    assert text.startswith("\ufeff")
+    return list(csv.reader(text[1:].splitlines(keepends=True)))
 
 
 def test_pages_contain_each_row_once_and_in_order() -> None:
@@ -39,9 +41,17 @@ def test_invalid_page_is_rejected(page: str) -> None:
 
 
 async def test_export_prevents_formula_injection() -> None:
-    formulas = ["=1+1", "+1", "-1", "@A1", "\t=1", "\r=1"]
-    rows = await exported_rows(paginate([*formulas, -1, 'a,"b"\n=1'], {}, {"Text": lambda row: row}))
-    assert rows == [["Text"], *([f"'{formula}"] for formula in formulas), ["-1"], ['a,"b"\n=1']]
+    formulas = ["=1+1", "+1", "-1", "@A1", " =1"]
+    rows = await exported_rows(paginate([*formulas, -1, 'a,"b"\nc'], {}, {"Text": lambda row: row}))
+    assert rows == [["Text"], *([f"'{formula}"] for formula in formulas), ["-1"], ['a,"b"\nc']]
+
+
+@pytest.mark.parametrize("delimiter", ",;\t")
+@pytest.mark.parametrize("text", ["a=x;=1+1", "a; @A1", 'a;"=1', "a\t+1", "a\n-1", "\t=1", "\r=1"])
+def test_no_delimiter_turns_a_value_into_a_formula(text: str, delimiter: str) -> None:
+    lines = format_csv([["n1", text]], "\r\n").splitlines(keepends=True)
+    cells = [cell for row in csv.reader(lines, delimiter=delimiter) for cell in row]
+    assert not [cell for cell in cells if cell.lstrip().startswith(("=", "+", "-", "@"))]
 
 
 async def test_large_node_export_uses_a_stable_order() -> None:
