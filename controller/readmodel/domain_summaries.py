@@ -19,7 +19,7 @@ from controller.fleet.twin.component_views import get_component_version
 from controller.fleet.twin.connectivity import PRESENT_MS
 from controller.fleet.twin.domain import get_live_subtree, tree_sort_key
 from controller.fleet.twin.freshness import Freshness
-from controller.fleet.twin.last_known import REPORTED_STATUSES
+from controller.fleet.twin.last_known import DRIFT_PROBLEMS, REPORTED_STATUSES
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.subset import NodeSubset
@@ -168,6 +168,18 @@ class ScopeSums:
         if self._unacknowledged_sums is not None:
             current_count -= self._unacknowledged_sums.count_limited(status)
         return self.sums.counts_by(status)[REPORTED_STATUSES[status].good] - current_count
+
+    @property
+    def last_known_drift_states(self) -> list[int]:
+        """The counts of the nodes whose drift state is only last known, by that state."""
+        totals = self.sums.counts_by("drift_state")
+        counts = [0] * len(totals)
+        counts[drift_pb2.DRIFT_STATE_IN_SPEC] = self.count_last_known_good("drift_state")
+        for state in DRIFT_PROBLEMS:
+            counts[state] = totals[state] - self.sums.count_current_drift(state)
+            if self._unreachable_sums is not None:
+                counts[state] += self._unreachable_sums.count_current_drift(state)
+        return counts
 
     def count_by_status(self, status: str) -> list[int]:
         """Returns the node count for each value of `status`, counting a last known good value as unknown."""
@@ -368,6 +380,7 @@ def _build_summary(scope: ScopeSums) -> domain_pb2.DomainSummary:
         (summary.phases, "phase", sums.counts_by("phase")),
         (summary.healths, "health", scope.count_by_status("health")),
         (summary.drift_states, "state", scope.count_by_status("drift_state")),
+        (summary.last_known_drift_states, "state", scope.last_known_drift_states),
         (summary.drift_severities, "severity", sums.counts_by("drift_severity")),
     ):
         for value, count in enumerate(numbers):

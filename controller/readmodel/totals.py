@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.fleet.twin.connectivity import PRESENT_MS
-from controller.fleet.twin.last_known import LIMITED_STATUSES, REPORTED_STATUSES
+from controller.fleet.twin.last_known import DRIFT_PROBLEMS, LIMITED_STATUSES, REPORTED_STATUSES
 from controller.readmodel.node_summary import NodeSummary
 
 #: The enum fields to count, and how many values each has. Out-of-range values are counted as 0.
@@ -44,6 +44,8 @@ DISTRIBUTIONS = ("release", "lifecycle_state", "target_versions", "governing_pol
 EVIDENCE_FIELDS = frozenset({*REPORTED_STATUSES, "unchanged_until_ms", "has_limits"})
 _CONFIRMED_TOTALS = {status: f"confirmed_{status}" for status in REPORTED_STATUSES}
 _LIMITED_TOTALS = {status: f"limited_{status}" for status in LIMITED_STATUSES}
+_CURRENT_DRIFT_TOTALS: dict[int, str] = {state: f"current_drift_{state}" for state in DRIFT_PROBLEMS}
+_EVIDENCE_TOTALS = (*_CONFIRMED_TOTALS.values(), *_LIMITED_TOTALS.values(), *_CURRENT_DRIFT_TOTALS.values())
 
 #: All fields that the totals depend on.
 COUNTED_FIELDS = frozenset({*ENUMS, *SUMMED, *DISTRIBUTIONS, *EVIDENCE_FIELDS})
@@ -58,7 +60,7 @@ MAX_GROUPS = 1_024
 Distributions = dict[str, Counter[Any]]
 
 #: Matrix layout: the width and first column of each field. Column 0 is the node count.
-_SIZES = {**ENUMS, **dict.fromkeys((*SUMMED, *_CONFIRMED_TOTALS.values(), *_LIMITED_TOTALS.values()), 1)}
+_SIZES = {**ENUMS, **dict.fromkeys((*SUMMED, *_EVIDENCE_TOTALS), 1)}
 _STARTS = dict(zip(_SIZES, accumulate(_SIZES.values(), initial=1), strict=False))
 _WIDTH = 1 + sum(_SIZES.values())
 
@@ -89,6 +91,10 @@ class NodeSums:
     def count_confirmed(self, status: str) -> int:
         """Returns how many nodes have a good `status` (see `REPORTED_STATUSES`) that is current at their controller."""
         return int(self._row[_STARTS[_CONFIRMED_TOTALS[status]]])
+
+    def count_current_drift(self, state: int) -> int:
+        """Returns how many nodes have a `state` from `DRIFT_PROBLEMS` that is current at their controller."""
+        return int(self.total(_CURRENT_DRIFT_TOTALS[state]))
 
     def count_limited(self, status: str) -> int:
         """Like `count_confirmed`, but only for the nodes whose `status` depends on value limits."""
@@ -122,6 +128,8 @@ class Totals:
                     row[_STARTS[_CONFIRMED_TOTALS[name]]] += delta
                     if node.has_limits and name in _LIMITED_TOTALS:
                         row[_STARTS[_LIMITED_TOTALS[name]]] += delta
+            if node.drift_state in _CURRENT_DRIFT_TOTALS:
+                row[_STARTS[_CURRENT_DRIFT_TOTALS[node.drift_state]]] += delta
         for name, size in ENUMS.items():
             value = getattr(node, name)
             row[_STARTS[name] + (value if value < size else 0)] += delta
@@ -166,6 +174,8 @@ class Totals:
                 if name in _LIMITED_TOTALS:
                     limited_rows = rows[is_good & values["has_limits"]]
                     np.add.at(matrix, limited_rows + _STARTS[_LIMITED_TOTALS[name]], float(delta))
+            for state, name in _CURRENT_DRIFT_TOTALS.items():
+                np.add.at(matrix, rows[is_current & (values["drift_state"] == state)] + _STARTS[name], float(delta))
         for name, array in values.items():
             if name in ENUMS:
                 offsets = np.where(array < ENUMS[name], array, 0).astype(np.int64)

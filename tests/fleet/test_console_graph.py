@@ -5,8 +5,10 @@ import re
 
 import pytest
 
+from souverix.node.settings import DEFAULT_REPORT_INTERVAL_S
 from tests.fleet.console import console_page
 from tests.fleet.fleet import Fleet
+from tests.fleet.node_config import config_file
 from tests.fleet.wide import add_regions
 from tests.process.console.consoles import visible_text
 
@@ -46,6 +48,26 @@ def test_a_node_that_never_reported_does_not_pass_for_last_known_healthy(fleet: 
     page = console_page(fleet, "/?colour=health").text
     assert 'title="silent: unknown"' in page
     assert 'aria-label="was healthy 50 %, unknown 50 %"' in page
+
+
+@pytest.mark.parametrize("is_zone_partitioned", [False, True])
+def test_last_known_drift_states_are_muted(fleet: Fleet, is_zone_partitioned: bool) -> None:
+    zone = fleet.add_controller("zone")
+    hosts = [fleet.add_node(name, zone) for name in ("n1", "n2")]
+    zone.ctl("create policy zone/base --config app:port=1 --yes")
+    fleet.advance(seconds=15)
+    config_file(hosts[1], "app").write_text('{"port": 2}')
+    fleet.advance(seconds=1.2 * DEFAULT_REPORT_INTERVAL_S)
+    assert 'aria-label="in spec 50 %, drifting 50 %"' in console_page(fleet, "/?colour=drift").text
+
+    for host in [zone] if is_zone_partitioned else hosts:
+        fleet.partition(host)
+    fleet.advance(seconds=300)
+
+    page = console_page(fleet, "/?colour=drift&selected=nodes/n1").text
+    assert 'aria-label="was in spec 50 %, was drifting 50 %"' in page
+    for title in ("n1: was in spec", "n2: was drifting"):
+        assert re.search(f'title="{title}"[^>]*><span class="symbol [a-z-]+ muted"', page)
 
 
 def test_the_console_and_the_cli_have_the_same_headline(fleet: Fleet) -> None:

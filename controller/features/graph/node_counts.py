@@ -7,6 +7,8 @@ from typing import Any, Final
 import numpy as np
 
 from controller.fleet.twin.component_views import get_component_version
+from controller.fleet.twin.last_known import DRIFT_PROBLEMS
+from controller.readmodel.column_types import NEVER
 from controller.readmodel.columns import Column
 from controller.readmodel.domain_summaries import fill_distribution
 from controller.readmodel.row_groups import Rows
@@ -64,6 +66,8 @@ class NodeCounter:
                 counts.failed_node_count = count
         for state, count in self._count("current_drift_state", rows):
             counts.drift_states.add(state=state, node_count=count)
+        for state, count in self._count("drift_state", self._select_last_known_drift(rows)):
+            counts.last_known_drift_states.add(state=state, node_count=count)
         releases, versions = self._columns.values["release"].values, Counter[str]()
         for code, count in self._count("release", rows):
             versions[get_component_version(releases[code][0])] += count
@@ -80,6 +84,14 @@ class NodeCounter:
             if group.HasField("unreachable_since_time"):
                 member.unreachable_since_time.CopyFrom(group.unreachable_since_time)
             self.fill_nodes(member, np.array([row]))
+
+    def _select_last_known_drift(self, rows: Rows) -> Rows:
+        """Returns the rows whose drift state is known, but not current."""
+        column = self._snapshot.column
+        states = column("drift_state", rows)
+        is_outdated_problem = is_one_of(states, DRIFT_PROBLEMS) & (column("last_known_ms", rows) != NEVER)
+        selected: Rows = rows[is_outdated_problem | (states != column("current_drift_state", rows))]
+        return selected
 
     def _count(self, column: str, rows: Rows) -> Iterator[tuple[Any, int]]:
         """Yields each value of an enum or interned column that occurs in `rows`, with its node count."""

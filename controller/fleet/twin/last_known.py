@@ -31,6 +31,9 @@ REPORTED_STATUSES: Final = {
     "compliance": StatusValues(drift_pb2.COMPLIANCE_STATE_COMPLIANT, drift_pb2.COMPLIANCE_STATE_UNKNOWN),
 }
 
+#: The drift states that count as a problem even if they are only last known.
+DRIFT_PROBLEMS: Final = (drift_pb2.DRIFT_STATE_DRIFTING, drift_pb2.DRIFT_STATE_OUT_OF_DATE)
+
 #: The statuses that are also only last known if a node has value limits that its controller has not acknowledged.
 LIMITED_STATUSES: Final = ("drift_state", "compliance")
 

@@ -351,13 +351,18 @@ def _count_shades(colour: str, nodes: Any, rollout: Any) -> dict[str, int]:
         "drift": (nodes.drift_states, "state"),
     }[colour]
     counts = {enum_label(entry, field).replace("ok", "healthy"): entry.node_count for entry in entries}
-    return {label: count for label, count in counts.items() if label not in ("", "unknown")}
+    for entry in nodes.last_known_drift_states if colour == "drift" else ():
+        if (label := enum_label(entry, "state")) != "in spec":
+            counts[label] -= entry.node_count
+    return {label: count for label, count in counts.items() if count and label not in ("", "unknown")}
 
 
 def _count_last_known(colour: str, nodes: Any, unknown_count: int) -> dict[str, int]:
     """Like `_count_shades`, for last known states. A node group has none for health, so all `unknown_count` qualify."""
     if colour == "connectivity":
         return {f"was {enum_label(entry, 'mode')}": entry.node_count for entry in nodes.last_known_modes}
+    if colour == "drift":
+        return {f"was {enum_label(entry, 'state')}": entry.node_count for entry in nodes.last_known_drift_states}
     if colour == "health":
         return {"was healthy": getattr(nodes, "last_known_healthy_node_count", unknown_count)}
     return {}

@@ -137,7 +137,12 @@ def _count_healths(branch: Branch) -> dict[Shade, int]:
 
 
 def _count_drift_states(branch: Branch) -> dict[Shade, int]:
-    return _count_by_enum(branch.nodes.drift_states, "state", _DRIFT_STATES)
+    counts = _count_by_enum(branch.nodes.drift_states, "state", _DRIFT_STATES)
+    for shade, count in _count_by_enum(branch.nodes.last_known_drift_states, "state", _DRIFT_STATES).items():
+        counts[shade.last_known] = count
+        if shade != _DRIFT_STATES[drift_pb2.DRIFT_STATE_IN_SPEC]:  # That one is among the unknown `drift_states`.
+            counts[shade] -= count
+    return counts
 
 
 def _colour_by_version(root: Branch) -> Colouring:
