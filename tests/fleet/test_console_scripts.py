@@ -8,6 +8,7 @@ from souverix.node.settings import DEFAULT_REPORT_INTERVAL_S
 from tests.fleet.console import console_page
 from tests.fleet.fleet import ROOT, Fleet
 from tests.fleet.scripts import Behaviour, SimulatedScripts
+from tests.process.console.consoles import visible_text
 
 PARAMETERS: dict[str, dict[str, object]] = {
     "host": {"description": "The host to probe."},
@@ -91,3 +92,38 @@ def test_a_job_takes_typed_parameters_and_links_to_its_results(fleet: Fleet, scr
     assert link in console_page(fleet, f"/domains/{ROOT}/jobs/probe").text
     assert link in console_page(fleet, f"/domains/{ROOT}/commands?job=domains/{ROOT}/jobs/probe").text
     assert link not in console_page(fleet, f"/domains/{ROOT}/commands?job=domains/{ROOT}/jobs/other").text
+
+
+def test_the_first_confirmation_runs_a_script_with_its_parameter_unchanged(
+    fleet: Fleet, scripts: SimulatedScripts
+) -> None:
+    scripts.add("edge-1", "greet", parameters={"text": {"default": "hello"}})
+    fleet.advance(seconds=1.2 * DEFAULT_REPORT_INTERVAL_S)
+    url = console_page(fleet, "/do/run-script?name=nodes/edge-1&script=greet", {"param:greet:text": " a = b "}).url.path
+    fleet.advance(seconds=10)
+
+    assert [run.parameters for run in scripts.runs] == [{"text": " a = b "}]
+    assert f'href="{url}"' in (commands := console_page(fleet, f"/domains/{ROOT}/commands").text)
+    assert "run-script greet" in commands
+    assert "run script script" not in console_page(fleet, f"/domains/{ROOT}/audit").text
+
+
+def test_a_script_can_be_entered_before_its_node_has_reported_it(fleet: Fleet, scripts: SimulatedScripts) -> None:
+    scripts.add("edge-1", "greet", parameters={"text": {}})
+    form = "/do/run-script?name=nodes/edge-1"
+    assert '<input type="text" id="field-script"' in console_page(fleet, form).text
+
+    console_page(fleet, form, {"script": "greet"}, {"param": "text= hi "})
+    fleet.advance(seconds=10)
+    assert [run.parameters for run in scripts.runs] == [{"text": " hi "}]
+
+
+def test_a_preview_delivers_to_only_one_node_of_a_pair(fleet: Fleet, scripts: SimulatedScripts) -> None:
+    scripts.add("edge-2", "clean")
+    fleet.root.ctl(f"set domain {ROOT} --redundancy-label pair --yes")
+    for node in ("edge-1", "edge-2"):
+        fleet.root.ctl(f"label node {node} pair=edge")
+    fleet.advance(seconds=10)
+
+    preview = visible_text(console_page(fleet, f"{FORM}&script=clean"))
+    assert f"Delivered now Queued until changes are allowed {ROOT} 1 1" in preview

@@ -32,6 +32,7 @@ from controller.fleet.commands.messages import (
 )
 from controller.fleet.commands.rejections import read_key_resets
 from controller.fleet.commands.targets import resolve_targets
+from controller.fleet.gate.rules import Gate
 from controller.fleet.resource import JOB_KIND
 from controller.fleet.state_view import StateView
 from controller.fleet.twin.fields import parse_resource_id
@@ -156,10 +157,10 @@ class CommandService(ServicePart):
         )
         if request.validate_only:
             snapshot = await self._take_snapshot(list(records))
-            find_nodes = self._replica.nodes.groups.find_known_nodes
+            gate = Gate(self._state, self._replica.nodes.groups.find_known_nodes, snapshot.now_ms, has_links=True)
             for domain, record in records.items():
                 command = command_from_record(domain, record, ms_to_hlc(snapshot.now_ms))
-                reply.forecasts.append(await forecast_targets(snapshot, self._state, find_nodes, command))
+                reply.forecasts.append(await forecast_targets(snapshot, self._state, gate, command))
         return reply
 
     def _add_waits(self, command: command_pb2.Command, is_visible: DomainVisibility) -> None:

@@ -5,7 +5,6 @@ from collections.abc import Collection, Mapping, Sequence
 import numpy as np
 
 from controller.fleet.assignment.assigned import Assignments
-from controller.fleet.assignment.redundancy_groups import FindLabelledNodes
 from controller.fleet.commands.messages import CommandForNodes
 from controller.fleet.commands.targets import check_target_count
 from controller.fleet.connectivity.spectrum import Mode
@@ -68,18 +67,24 @@ def find_held_targets(
 
 
 async def forecast_targets(
-    snapshot: Snapshot, state_view: StateView, find_nodes: FindLabelledNodes, command: CommandForNodes
+    snapshot: Snapshot, state_view: StateView, gate: Gate, command: CommandForNodes
 ) -> command_pb2.TargetForecast:
-    """Counts how many of a command's targets in one domain are ready, blocked, offline or isolated."""
+    """Counts how many of a command's targets in one domain are ready, blocked, offline or isolated.
+
+    A ready target takes a place in its redundancy group. A group can span domains, so they must share `gate`.
+    """
     domain = command.domain
     rows = snapshot.columns.ids.find_rows(command.nodes).astype(np.int64)
     is_isolated = snapshot.in_stages(get_rejecting_stages(command.action), rows)
     is_connected = np.isin(snapshot.column("mode", rows), (Mode.LIVE, Mode.DELAYED)) & ~is_isolated
     is_ready = is_connected.copy()
-    gate, assignments = Gate(state_view, find_nodes, snapshot.now_ms, has_links=True), Assignments(state_view, domain)
+    assignments = Assignments(state_view, domain)
     async for index in iter_in_slices(np.flatnonzero(is_connected).tolist() if command.needs_permission else ()):
-        node = assignments.read_node(f"nodes/{snapshot.columns.ids.get_id(int(rows[index]))}")
+        node_id = snapshot.columns.ids.get_id(int(rows[index]))
+        node = assignments.read_node(f"nodes/{node_id}")
         is_ready[index] = not gate.find_waits(node, describe_command(node, command))
+        if is_ready[index]:
+            gate.groups.assume_changing(node_id)
     return command_pb2.TargetForecast(
         domain=domain,
         ready_count=int(is_ready.sum()),

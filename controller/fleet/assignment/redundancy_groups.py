@@ -255,6 +255,13 @@ class GroupStatuses:
             if domain := status.domains.get(node):
                 status.members[node] = _read_member(self._state_view, domain, node, counts_proposals=counts_proposals)
 
+    def assume_changing(self, node: str) -> None:
+        """Counts the node with the ID `node` as being changed, for a forecast that drafts no permits."""
+        for status in self._statuses.values():
+            if member := status.members.get(node):
+                why = member.why or Unavailability("is being changed", is_present=True)
+                status.members[node] = member._replace(why=why._replace(is_change=True))
+
 
 def read_group_status(
     state_view: StateView, group: Group, find_nodes: FindLabelledNodes, *, counts_proposals: bool = True

@@ -29,6 +29,18 @@ def split_lines(text: str) -> list[str]:
     return [line.strip() for line in text.split("\n") if line.strip()]
 
 
+def is_script_parameter(field_name: str) -> bool:
+    """Returns whether a field holds a script's parameters, or the value of one."""
+    return field_name.partition(":")[0] == "param"
+
+
+def split_values(field_name: str, text: str) -> list[str]:
+    """Splits a field's text into its values. Only script parameters keep their surrounding whitespace."""
+    if not is_script_parameter(field_name):
+        return split_lines(text)
+    return [line for line in text.split("\n") if line.strip()] if field_name == "param" else [text]
+
+
 def get_target_names(form: Form) -> list[str]:
     """Returns the resource names in the form's `name` field. Raises `BadInput` if there are more than `MAX_TARGETS`."""
     names = split_lines(form.get("name", ""))
@@ -95,6 +107,8 @@ class Field(NamedTuple):
     is_advanced: bool = False
     #: "text" or "number" for a field that is no option or placeholder, and that only the `prepare` hook reads.
     kind: str = ""
+    #: Whether the choices are only suggestions, so that the user can also enter another value.
+    allows_other: bool = False
 
 
 class Panel(NamedTuple):
@@ -118,7 +132,7 @@ class FormDraft(NamedTuple):
     @classmethod
     def from_form(cls, form: Form) -> FormDraft:
         """Creates a draft that passes all form fields to the command unchanged."""
-        return cls(form, {name: split_lines(text) for name, text in form.items()})
+        return cls(form, {name: split_values(name, text) for name, text in form.items()})
 
 
 #: A hook that fills in a form before validation. It may raise `ClientError`.

@@ -11,7 +11,7 @@ import click
 from souverix.cli.program import PROGRAM, program
 from souverix.cli.session import Verb
 from souverix.client import BadInput
-from souverix.console.forms.action import PLACEHOLDER, Field, FormAction, FormValues, split_lines
+from souverix.console.forms.action import PLACEHOLDER, Field, FormAction, FormValues, is_script_parameter, split_lines
 
 # Users of a shared console must not be able to make it read local files or connect to other hosts. A form may therefore
 # set only parameters whose Click type and metavar are on these allowlists.
@@ -128,7 +128,10 @@ class CommandLine:
         option = self.options[name]
         if option.is_flag:
             return option.secondary_opts[-1:] if value == "no" else [f"--{name}"]
-        if "=" in (option.metavar or ""):
+        if is_script_parameter(name):
+            key, equals, text = value.partition("=")
+            value = key.strip() + equals + text
+        elif "=" in (option.metavar or ""):
             value = "=".join(part.strip() for part in value.split("=", 1))
         try:
             option.type.convert(value, option, None)

@@ -89,12 +89,15 @@ def format_caveats(outcome: FormOutcome) -> str:
         return " These values were already set, so nothing was changed."
     caveats = {
         "repeated_request": " This request was a duplicate, so no further changes were made.",
-        "unconfirmed": (
-            " The change was made while this site is disconnected, and is unconfirmed until it reconnects."
-        ),
         "arrival_pending": " The change will appear once it has been replicated to this controller.",
     }
     notes = [text for flag, text in caveats.items() if any(getattr(receipt, flag) for receipt in receipts)]
+    notes += dict.fromkeys(
+        f" The change is unconfirmed until it reaches the master-of-record of {receipt.domain}, to which "
+        f"{receipt.controller} is not connected."
+        for receipt in receipts
+        if receipt.unconfirmed
+    )
     if closed_conflicts := outcome.conflict_notices:
         notes.append(
             f" {closed_conflicts[0]}"

@@ -28,7 +28,12 @@ COMMANDS = {
         "command run-script {name}",
         (
             *_SELECTION,
-            Field("script", "Script", hint="No script is known for this selection, but you can enter a name."),
+            Field(
+                "script",
+                "Script",
+                hint="No script is known for this selection, but you can enter a name.",
+                allows_other=True,
+            ),
             Field("param", "Parameters", hint="One per line, such as path=/var. Values are audited."),
             Field("read-only", "Read-only", hint="Nodes reject the script unless it is declared read-only."),
         ),

@@ -43,7 +43,8 @@ async def customize_command(client: AsyncClient, action: FormAction, form: Form)
     if not sample.scripts:
         return action
     choices = {name: sample.format_choice(name) for name in sample.scripts}
-    action = _replace_field(action, "script", choices=choices, hint="")
+    hint = f"Reported scripts: {', '.join(choices.values())}. You can also enter a newly installed script."
+    action = _replace_field(action, "script", choices=choices, hint=hint)
     if not (name := form.get("script", "").strip()):
         return action._replace(fields=[field for field in action.fields if field.name not in _GENERIC_FIELDS])
     read_only_note = "It is read-only, so it also runs during a freeze, outside maintenance windows and in quarantine."

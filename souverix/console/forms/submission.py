@@ -20,7 +20,8 @@ from souverix.console.forms.action import (
     FormValues,
     Panel,
     get_target_names,
-    split_lines,
+    is_script_parameter,
+    split_values,
 )
 from souverix.console.forms.command_line import CommandLine, abbreviate_name
 from souverix.console.forms.runner import run_command
@@ -54,7 +55,7 @@ class FormSubmission:
         self._form: Form = {
             **{name: field.value for name, field in self._line.fields.items()},
             # Drop blank lines, which a crafted link could use to push a value out of view.
-            **{name: "\n".join(split_lines(text)) for name, text in form.items()},
+            **{name: "\n".join(split_values(name, text)) for name, text in form.items()},
         }
         #: The fields that `FormAction.customize` has only just added, and that the user could not yet fill in.
         self._new_fields = {name for name, field in self._line.fields.items() if field.kind and name not in form}
@@ -83,7 +84,7 @@ class FormSubmission:
         missing_fields = {
             field_name
             for field_name in command_line.fields
-            if command_line.is_required(field_name) and not self._form[field_name].strip()
+            if command_line.is_required(field_name) and not self._form[field_name]
         }
         for name in missing_fields:
             if not command_line.fields[name].label:
@@ -130,11 +131,14 @@ class FormSubmission:
         outcome = await run_command(self._client, command_line, command_line.build_runs(values), self._form)
         await self._display_outcome(outcome, action.preview)
         # Confirmation is tied to a digest of the previewed values. The default preview shows only the targets, so in
-        # that case the digest omits the visible fields, and editing them does not require a new preview.
+        # that case the digest omits the visible fields, and editing them does not require a new preview. No preview
+        # depends on a script's parameters.
         previewed_values = {
             name: values.get(name)
             for name in command_line.fields
-            if name != "reason" and (action.preview or self._page["changes"] or not command_line.fields[name].label)
+            if name != "reason"
+            and not is_script_parameter(name)
+            and (action.preview or self._page["changes"] or not command_line.fields[name].label)
         }
         targets = [getattr(write.request, "name", "") for write in outcome.writes]
         self._page["previewed"] = compute_digest(
@@ -228,7 +232,9 @@ class FormSubmission:
         is_default = value == field.value or (kind, value) == ("checkbox", "no")
         is_collapsed = field.is_advanced and is_default and field.name not in self._errors
         is_required = self._line.is_required(field.name)
-        return FormInput(field, "select" if choices else kind, choices, is_required, is_collapsed)
+        return FormInput(
+            field, "select" if choices and not field.allows_other else kind, choices, is_required, is_collapsed
+        )
 
 
 def compute_digest(*parts: object) -> str:

@@ -25,7 +25,7 @@ MAX_VISIBLE_CHANGES = 3
 _COLLAPSED_SUFFIXES = ("existence.exists", "_hash", ".certificate", ".key_id")
 
 #: Matches a field path into a map with user-defined keys and values.
-_USER_DATA = re.compile(r"(.*?(?:configuration|labels|annotations|files|components))\.(.*)", re.DOTALL)
+_USER_DATA = re.compile(r"(.*?(?:configuration|labels|annotations|files|components|parameters))\.(.*)", re.DOTALL)
 
 
 def field_parts(path: str) -> tuple[str, str]:
@@ -34,6 +34,7 @@ def field_parts(path: str) -> tuple[str, str]:
     field, key = match.groups() if match else (path, "")
     if field.endswith("components"):
         key = field_label(f"components.{key}").removeprefix("components.")
+    field = field.removeprefix("action.run_script.")
     return humanize_name(field.replace(".", "_")), key
 
 

@@ -76,9 +76,11 @@ def format_result(delivery: command_pb2.Delivery) -> str:
     """Formats a delivery's error or output, or the reason why it has no result."""
     if delivery.blocking_group:
         return f"blocked by redundancy group {delivery.blocking_group}"
+    if delivery.reason == "NODE_MUST_NOT_CHANGE":
+        return "held back by a maintenance window, a freeze, observe-only mode or a redundancy group"
     if delivery.HasField("script_result"):
         return _format_ending(delivery.script_result)
-    output_fields = sorted(MessageToDict(delivery.output).items())
+    output_fields = sorted(normalize_numbers(MessageToDict(delivery.output)).items())
     text = ", ".join(
         f"{name.replace('_', ' ')} {value}"
         for name, value in output_fields

@@ -31,7 +31,8 @@ def test_results_appear_live_with_failures_first(
         fleet.add_node(node, settings=scripts.allow(node))
 
     console.goto(f"/do/run-script?domain={ROOT}")
-    console.get_by_label("Script").select_option("probe")
+    console.get_by_label("Script").fill("probe")
+    console.keyboard.press("Tab")
     console.get_by_label("host").fill("gateway")
     console.get_by_role("button", name="Preview").click()
     expect_visible_text(console.locator(".equal"), "--param host=gateway", "--read-only")

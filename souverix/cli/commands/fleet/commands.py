@@ -60,9 +60,15 @@ def _format_delivery_states(command: command_pb2.Command) -> str:
     return format_counts({field.name.upper(): count for field, count in command.deliveries.ListFields()})
 
 
+def _format_action(command: command_pb2.Command) -> str:
+    """Formats a command's action, such as "ping" or "run-script disk"."""
+    kind = options.to_kebab_case(command.action.WhichOneof("action") or "")
+    return f"{kind} {command.action.run_script.script}".strip()
+
+
 COLUMNS: Columns = {
     "COMMAND": "id",
-    "ACTION": lambda issued: options.to_kebab_case(issued.action.WhichOneof("action") or ""),
+    "ACTION": _format_action,
     Minor("SEMANTICS"): "semantics",
     Minor("BY"): "principal",
     "ISSUED": "issue_time",
