@@ -5,6 +5,7 @@ comparison except `!=`, which is always the negation of `=`.
 """
 
 import functools
+import json
 import operator
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -90,6 +91,9 @@ def with_text(column: str, text: str) -> Filter:
 _EQUALITIES = ("=", "!=", ":")
 _ANY = "*"
 
+#: The enum values that the console and the CLI display as other words.
+_MEANT_VALUES = {"HEALTHY": "OK"}
+
 #: Sorts after every character that is valid in an ID.
 _AFTER_ALL_IDS = "\x7f"
 
@@ -132,16 +136,24 @@ def _has_value(field: Field, key: str) -> Filter:
 
 def _require_operator(comparison: Comparison, field_type: FieldType, *allowed_operators: str) -> None:
     if comparison.operator not in allowed_operators:
+        hint = f"; use {_rewrite_as_has(comparison)}" if comparison.operator in _EQUALITIES else ""
         raise filter_error(
             comparison.position,
             f"operator {comparison.operator} is not supported for {'.'.join(comparison.path)}, which "
-            f"is {field_type.value} (supported: {', '.join(allowed_operators)})",
+            f"is {field_type.value} (supported: {', '.join(allowed_operators)}){hint}",
         )
 
 
-def _build_value_error(comparison: Comparison, expected: str) -> InvalidWrite:
+def _rewrite_as_has(comparison: Comparison) -> str:
+    """Returns an equality in the form that tags, label keys and searches support, such as `NOT tags:qa`."""
+    value = json.dumps(comparison.value[:80], ensure_ascii=False) if comparison.quoted else comparison.value[:80]
+    return f"{'NOT ' if comparison.operator == '!=' else ''}{'.'.join(comparison.path)}:{value}"
+
+
+def _build_value_error(comparison: Comparison, expected: str, hint: str = "") -> InvalidWrite:
     return filter_error(
-        comparison.value_position, f"expected {expected} after {comparison.operator}, got {comparison.value[:80]!r}"
+        comparison.value_position,
+        f"expected {expected} after {comparison.operator}, got {comparison.value[:80]!r}{hint}",
     )
 
 
@@ -165,7 +177,9 @@ def _parse_enum(field: Field, comparison: Comparison) -> int:
     number = names.get(word, names.get(prefix + word))
     if number is None:
         valid_names = ", ".join(name.removeprefix(prefix) for name in names)
-        raise _build_value_error(comparison, f"one of {valid_names}")
+        meant = _MEANT_VALUES.get(word, "")
+        hint = f"; use {'.'.join(comparison.path)} {comparison.operator} {meant}" if prefix + meant in names else ""
+        raise _build_value_error(comparison, f"one of {valid_names}", hint)
     return int(number)
 
 

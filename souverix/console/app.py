@@ -204,6 +204,7 @@ class Renderer:
             "latency": display.format_latency,
             "rfc3339": display.format_time,
             "date": display.format_date,
+            "picked_time": display.format_picked_time,
             "humanize_name": display.humanize_name,
             "humanize_message": display.humanize_message,
             "suggest_filter_field": display.suggest_filter_field,
@@ -294,6 +295,10 @@ class Console:
         """Serves the requested page, or a CSV export of one of its lists."""
         return await self._respond(request, self._load_page(request))
 
+    async def show_not_found(self, request: Request) -> Response:
+        """Responds to a URL that matches no page."""
+        return await self._respond(request, asyncio.sleep(0, _Page(PageView("empty", "Not found", {}), 404)))
+
     async def show_result(self, request: Request, pending_result: Awaitable[PageView | Response]) -> Response:
         """Awaits a request handler, and renders its view or `ClientError` as a static page. Other responses are
         returned unchanged.
@@ -334,7 +339,7 @@ class Console:
                         view = await with_index_lag(load(self.client, route_scope["path_params"], query))
                     return view._replace(is_console_outdated=self.client.has_seen_unknown_fields)
                 except (ValueError, OverflowError) as error:
-                    raise BadInput(str(error)) from error
+                    raise BadInput("the URL has an invalid parameter", "open the page from the menu") from error
                 except ApiError as rpc_error:
                     if rpc_error.reason != HISTORY_QUERY_TOO_LARGE:
                         raise

@@ -14,6 +14,7 @@ from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix import v1
+from souverix.client import BadInput
 from souverix.formatting import enum_name, format_whole_duration
 from souverix.v1.connectivity_pb2 import ConnectivityMode
 
@@ -182,13 +183,25 @@ def parse_time(text: str) -> Timestamp | None:
     """Parses a UTC time from a browser input, such as "2026-12-24T08:00". Returns None for an empty string.
 
     Raises:
-        ValueError: If the time is not in ISO 8601 format.
+        BadInput: If the time is not in ISO 8601 format, or is out of range.
     """
     if not text:
         return None
     time = Timestamp()
-    time.FromDatetime(datetime.fromisoformat(text))
+    try:
+        time.FromDatetime(datetime.fromisoformat(text))
+    except (ValueError, OverflowError) as error:
+        raise BadInput(f"{text[:40]!r} is not a valid time; expected a value such as '2026-12-24T08:00'") from error
     return time
+
+
+def format_picked_time(text: str) -> str:
+    """Formats the time of a point-in-time view, with its seconds unless they are zero. Invalid input is unchanged."""
+    try:
+        time = datetime.fromisoformat(text)
+        return format_date(time, seconds=bool(time.second))
+    except ValueError, OverflowError:
+        return text
 
 
 def format_time(time: Timestamp) -> str:

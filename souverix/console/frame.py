@@ -21,7 +21,7 @@ MENU = (
 
 #: The query parameters that the time picker keeps.
 VIEW_PARAMETERS = (
-    *("filter", "by", "state", "kind", "q"),
+    *("filter", "tab", "by", "state", "kind", "q"),
     *("selected", "expanded", "collapsed", "colour", "outline", "boundary"),
 )
 

@@ -11,7 +11,7 @@ from starlette.middleware.gzip import GZipMiddleware
 from starlette.middleware.trustedhost import TrustedHostMiddleware
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
-from starlette.routing import Mount, Route
+from starlette.routing import Mount, Route, Router, request_response
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
@@ -70,13 +70,14 @@ def create_app(authenticator: Authenticator) -> Starlette:
         *authenticator.routes,
         *(Route(path, require_auth(Console.show)) for path in PAGES),
     ]
+    pages = Router(routes, default=request_response(require_auth(Console.show_not_found)))
     files = StaticFiles(directory=STATIC)
     return Starlette(
         routes=[
             # Compress only static files. The compressed size of a page could leak its secrets to an eavesdropper
             # (BREACH).
             Mount("/static", files, middleware=[Middleware(GZipMiddleware)]),
-            Mount("", routes=routes, middleware=[Middleware(_HeadersMiddleware)]),
+            Mount("", pages, middleware=[Middleware(_HeadersMiddleware)]),
         ],
         middleware=[Middleware(TrustedHostMiddleware, allowed_hosts=authenticator.hosts, www_redirect=False)],
     )

@@ -227,3 +227,19 @@ def test_delete_is_not_offered_for_a_domain_that_has_a_controller(fleet: Fleet) 
 
     assert "delete-domain?name=domains%2Flab" in page
     assert "delete-domain?name=domains%2Fzone" not in page
+
+
+def test_an_edited_url_gets_a_readable_error_page(fleet: Fleet) -> None:
+    zone = fleet.add_controller("zone")
+    fleet.partition(zone)
+    fleet.advance(seconds=120)
+
+    for path, status, text in (
+        ("/domains/zone/outages?by=yesterday", 400, "the URL has an invalid parameter"),
+        ("/domains/zone/nodes?at=yesterday", 400, "is not a valid time"),
+        ("/domains/zone/nodes?tab=other", 400, "the URL has an invalid tab"),
+        ("/no/such/page", 404, "Go to overview"),
+    ):
+        page = console_page(fleet, path)
+        assert (page.status_code, text in page.text) == (status, True), path
+        assert "Content-Security-Policy" in page.headers

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from markupsafe import Markup
 
-from souverix.client import AsyncClient
+from souverix.client import AsyncClient, BadInput
 from souverix.console.display import format_number
 from souverix.console.pages.charts import draw_time_series
 from souverix.formatting import format_whole_duration
@@ -67,10 +67,10 @@ async def load_lag(client: AsyncClient, domain: str, window: str) -> LagView:
 
     Raises:
         ClientError: If the RPC fails.
-        ValueError: If `window` is not in `WINDOWS`.
+        BadInput: If `window` is not in `WINDOWS`.
     """
     if window not in WINDOWS:
-        raise ValueError(f"invalid time window {window}; must be one of: {', '.join(WINDOWS)}")
+        raise BadInput(f"invalid time window {window}; must be one of: {', '.join(WINDOWS)}")
     length_s, bucket_count = WINDOWS[window]
     end_s = int(datetime.now(UTC).timestamp())
     start_s = end_s - length_s + 60  # The window includes the current minute.

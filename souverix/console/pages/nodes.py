@@ -7,7 +7,7 @@ from typing import Any
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from souverix.client import ApiError, AsyncClient, StatusCode
+from souverix.client import ApiError, AsyncClient, BadInput, StatusCode
 from souverix.client.absences import Absences, fetch_absences
 from souverix.client.software import format_versions, reported_versions
 from souverix.console.display import enum_label, parse_time
@@ -42,6 +42,16 @@ GROUP_BY_FIELDS = {
     "tags": "tag",
 }
 
+#: The label and the condition of each tab. A tab narrows the typed filter.
+TABS = {
+    "": ("All", ""),
+    "not-live": ("Not live", "mode != live"),
+    "unhealthy": ("Unhealthy", "health = failed OR health = degraded"),
+    "drifting": ("Drifting", "drift.state = drifting"),
+    "out-of-date": ("Out of date", "drift.state = out_of_date"),
+    "quarantined": ("Quarantined", "phase = quarantined"),
+}
+
 #: The API's limit on the number of groups. Nodes in further groups are counted together.
 MAX_GROUPS = 1000
 
@@ -54,9 +64,10 @@ GROUP_COLUMNS: Columns = {
 
 
 async def list_nodes(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> PageView:
-    """Lists the nodes in a domain's subtree that match the `filter` parameter."""
+    """Lists the nodes in a domain's subtree that match the `filter` and `tab` parameters."""
     name, as_of_time = path["domain"], parse_time(query.get("at", ""))
-    node_filter, group_by = query.get("filter", ""), query.get("by", "")
+    typed_filter, tab, group_by = query.get("filter", ""), query.get("tab", ""), query.get("by", "")
+    node_filter = _narrow_to_tab(typed_filter, tab)
     disabled_reason, add_denial = await asyncio.gather(
         get_denial_reason(client, "NodeService/TransitionNode", name),
         get_denial_reason(client, "EnrollmentService/CreateJoinToken", name),
@@ -64,6 +75,9 @@ async def list_nodes(client: AsyncClient, path: Mapping[str, str], query: Mappin
     values: dict[str, Any] = {
         "domain": name,
         "filter": node_filter,
+        "typed_filter": typed_filter,
+        "tab": tab,
+        "tab_labels": {tab_name: label for tab_name, (label, _) in TABS.items()},
         "by": group_by,
         "fields": GROUP_BY_FIELDS,
         "as_of_time": as_of_time,
@@ -75,6 +89,8 @@ async def list_nodes(client: AsyncClient, path: Mapping[str, str], query: Mappin
         "error": "",
     }
     try:
+        if node_filter != typed_filter and typed_filter:  # An error must refer to a position in the typed text.
+            await client.call(node_pb2.ListNodesRequest(domain=name, filter=typed_filter, page_size=1))
         values["nodes"] = nodes = await fetch_node_page(client, name, node_filter, query)
         if any(node.connectivity.HasField("unreachable_since_time") for node in nodes.rows):
             values["absences"] = await fetch_absences(client, name, as_of_time)
@@ -86,6 +102,14 @@ async def list_nodes(client: AsyncClient, path: Mapping[str, str], query: Mappin
             raise
         values["error"] = error.message
     return PageView("nodes", "Nodes", values, name)
+
+
+def _narrow_to_tab(typed_filter: str, tab: str) -> str:
+    """Returns the filter for the nodes in a tab. Raises `BadInput` if there is no such tab."""
+    if tab not in TABS:
+        raise BadInput("the URL has an invalid tab", "open the page from the menu")
+    _, condition = TABS[tab]
+    return f"({typed_filter}) AND ({condition})" if typed_filter.strip() and condition else condition or typed_filter
 
 
 async def fetch_node_page(

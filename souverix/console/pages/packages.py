@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from contextlib import aclosing
 from typing import NamedTuple
 
-from souverix.client import AsyncClient
+from souverix.client import AsyncClient, BadInput
 from souverix.console.lists import Columns, paginate
 from souverix.console.view import PageView
 from souverix.v1 import node_pb2
@@ -51,7 +51,7 @@ async def _load_packages(client: AsyncClient, digest: str) -> list[SbomPackage]:
 
     Raises:
         ClientError: If the download fails or is denied.
-        ValueError: If the SBOM is too large, corrupt or malformed.
+        BadInput: If the SBOM is too large, corrupt or malformed.
     """
     request = node_pb2.DownloadBlobRequest(digest=digest)
     if digest in _cache:
@@ -64,9 +64,9 @@ async def _load_packages(client: AsyncClient, digest: str) -> list[SbomPackage]:
         async for chunk in client.stream(request):
             content += chunk.data
             if chunk.size_bytes > MAX_BYTES:
-                raise ValueError("The SBOM is too large to display. Use the Software page to search its packages.")
+                raise BadInput("The SBOM is too large to display. Use the Software page to search its packages.")
         if f"sha256:{hashlib.sha256(content).hexdigest()}" != digest:
-            raise ValueError("The SBOM is corrupt: its content does not match its digest.")
+            raise BadInput("The SBOM is corrupt: its content does not match its digest.")
         _cache[digest] = _parse_sbom(bytes(content))
         if len(_cache) > MAX_CACHED:
             del _cache[next(iter(_cache))]
@@ -74,11 +74,11 @@ async def _load_packages(client: AsyncClient, digest: str) -> list[SbomPackage]:
 
 
 def _parse_sbom(content: bytes) -> list[SbomPackage]:
-    """Parses the packages from an untrusted CycloneDX document. Raises `ValueError` if it is malformed."""
+    """Parses the packages from an untrusted CycloneDX document. Raises `BadInput` if it is malformed."""
     try:
         components = json.loads(content).get("components", ())
         return sorted(
             SbomPackage(*(str(component.get(name, "")) for name in SbomPackage._fields)) for component in components
         )
     except (ValueError, TypeError, AttributeError, RecursionError) as error:
-        raise ValueError("The SBOM is not a valid CycloneDX document.") from error
+        raise BadInput("The SBOM is not a valid CycloneDX document.") from error

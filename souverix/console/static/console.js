@@ -67,7 +67,7 @@ async function updateMenuCounts(menu) {
 
 // Prefill an empty time picker with the current UTC time, so that the user only has to adjust it.
 document.addEventListener("focusin", ({target}) => {
-  if (target.type === "datetime-local" && !target.value) target.value = new Date().toISOString().slice(0, 16);
+  if (target.type === "datetime-local" && !target.value) target.value = new Date().toISOString().slice(0, target.step ? 19 : 16);
 });
 
 document.addEventListener("DOMContentLoaded", () => {

@@ -19,7 +19,7 @@ from playwright.sync_api import Browser, Locator, Page, Route, expect
 
 from souverix.console.frame import STATIC
 from tests.fleet.console import console_client
-from tests.fleet.fleet import ADMIN, Fleet
+from tests.fleet.fleet import ADMIN, Controller, Fleet
 from tests.fleet.runtime import simulated_hosts
 from tests.process.console.windows import BARRIERS, open_console_page
 from tests.support.confinement import confined
@@ -55,10 +55,10 @@ def _allow_nested_loops(patch: pytest.MonkeyPatch) -> None:
 
 
 @contextmanager
-def open_console(browser: Browser, fleet: Fleet, user: str = ADMIN) -> Iterator[Page]:
-    """Opens `user`'s console for the root controller. After a redirect, the page keeps the URL that it requested."""
+def open_console(browser: Browser, fleet: Fleet, user: str = ADMIN, at: Controller | None = None) -> Iterator[Page]:
+    """Opens `user`'s console for `at`, or the root. After a redirect, the page keeps the URL that it requested."""
     stack = AsyncExitStack()
-    client = fleet.clock.run(stack.enter_async_context(console_client(fleet, user=user)))
+    client = fleet.clock.run(stack.enter_async_context(console_client(fleet, user=user, at=at)))
 
     def serve(route: Route) -> None:
         request = route.request

@@ -72,6 +72,7 @@ class SbomQueries(ServicePart):
         reply = artifact_pb2.FindAffectedNodesResponse(
             counts=count_nodes_by_exposure(node_ranks),
             version_scheme=query.scheme,
+            range_types=query.range_types,
             oldest_sbom_time=optional_timestamp(self._sboms.nodes.oldest_ms(node_ranks)),
             as_of_time=get_current_freshness(self._replica).find_oldest_as_of_time(domains),
         )

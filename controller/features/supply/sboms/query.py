@@ -43,6 +43,12 @@ class PackageQuery(NamedTuple):
         """The version scheme's name. Empty if it is unknown or the query spans package types."""
         return "" if self.is_plain else self.ranges[self.purl.package.type].scheme
 
+    @property
+    def range_types(self) -> list[str]:
+        """The package types that can parse the range of a plain name, unless all of them can."""
+        types = sorted(self.ranges.keys() & SCHEMES.keys())
+        return types if self.is_plain and len(types) < len(SCHEMES) else []
+
     def evaluate(self, type_: str, version: str) -> InRange:
         """Returns whether `version` is in the range, for a package of type `type_`."""
         if not self.is_plain:

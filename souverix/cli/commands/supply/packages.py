@@ -101,6 +101,8 @@ def get_affected_nodes(session: Session, **option_values: Any) -> None:
     reply = send_list(session, request, option_values, AFFECTED_NODE_COLUMNS, "no nodes are known to have this package")
     if session.output.is_table:
         _print_counts(session, reply.counts, option_values)
+        if reply.range_types:
+            session.output.note(f"the range is invalid except for these package types: {', '.join(reply.range_types)}")
         if reply.HasField("oldest_sbom_time"):
             session.output.note(f"the oldest SBOM is {age(reply, 'oldest_sbom_time')} old")
         if reply.counts.unknown_not_covered and not option_values["purl"].startswith("pkg:"):
