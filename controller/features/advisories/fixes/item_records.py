@@ -17,8 +17,10 @@ import numpy.typing as npt
 from controller.features.advisories.feeds.statuses import STATUS_COLLECTION, read_status
 from controller.features.advisories.fixes.selection import (
     AffectedNodes,
+    OverflowSummary,
     RecordChanges,
     RecordedItem,
+    VulnerabilitySelection,
     item_subject,
     order_by_severity,
 )
@@ -47,6 +49,16 @@ class RecordSnapshot(NamedTuple):
     records: Records
     changes: RecordChanges
     has_foreign_writes: bool
+
+    def find_lost_overflow(self, complete_feeds: set[str]) -> dict[str, OverflowSummary]:
+        """Returns the recorded overflow summaries by domain if a feed has been lost, and otherwise none."""
+        if all(complete_feeds.issuperset(record.feeds) for record in self.records.values()):
+            return {}
+        return {
+            domain: OverflowSummary(record.overflow_count, _parse_level(record.overflow_severity))
+            for domain, record in self.records.items()
+            if record.overflow_count
+        }
 
 
 class ItemRecords(Reconciler[str]):
@@ -118,12 +130,12 @@ class ItemRecords(Reconciler[str]):
         return record != self._wanted.get(domain, record) and self._is_accounted_for(domain, record)
 
 
-def build_records(
-    items: Iterable[tuple[AffectedNodes, npt.NDArray[np.int64]]], ids: npt.NDArray[np.bytes_]
-) -> dict[str, AdvisoryStatus]:
-    """Builds each domain's record from pairs of an item and the rows of its unknown nodes. Blocks."""
+def build_records(selection: VulnerabilitySelection, ids: npt.NDArray[np.bytes_]) -> dict[str, AdvisoryStatus]:
+    """Builds each domain's record. `ids` are the node IDs by row. Blocks."""
     records = defaultdict[str, AdvisoryStatus](AdvisoryStatus)
-    for item, unknown_rows in sorted(items, key=lambda pair: order_by_severity(pair[0])):
+    for domain, (count, level) in selection.overflow.items():
+        records[domain] = AdvisoryStatus(overflow_count=count, overflow_severity=level.name)
+    for item, unknown_rows in sorted(selection.iter_with_unknown_rows(), key=lambda pair: order_by_severity(pair[0])):
         if len(records[item.domain].items) == MAX_RECORDED_ITEMS:
             continue
         has_unlisted_nodes = len(unknown_rows) > MAX_RECORDED_NODES
@@ -150,6 +162,10 @@ def build_records(
     return dict(records)
 
 
+def _parse_level(name: str) -> SeverityLevel:
+    return SeverityLevel.__members__.get(name, SeverityLevel.UNKNOWN)
+
+
 def _list_keys(domain: str, items: Iterable[OpenVulnerability]) -> set[tuple[str, str]]:
     return {(domain, item_subject(item.vulnerability, item.component)) for item in items}
 
@@ -169,7 +185,7 @@ def _decode(domain: str, item: OpenVulnerability, ids: IdIndex) -> RecordedItem:
         )
         for entry in item.packages
     )
-    severity = SeverityRating(SeverityLevel.__members__.get(item.severity, SeverityLevel.UNKNOWN), item.score)
+    severity = SeverityRating(_parse_level(item.severity), item.score)
     rows = ids.find_rows(list(item.unknown_nodes)).astype(np.int64)
     nodes = AffectedNodes(
         domain, item.vulnerability, item.component, severity, rows, frozenset(), packages, is_known=False

@@ -140,9 +140,12 @@ class VulnerabilityItems:
         scan = await self._matches.scan_domains(self._replica.state.authority.records)
         if self._feeds.current and not scan.feeds:
             return None
-        selection = await asyncio.to_thread(VulnerabilitySelection, scan, self._selection, saved, snapshot.changes)
-        records = await asyncio.to_thread(build_records, selection.iter_with_unknown_rows(), ids.column(slice(None)))
-        complete_feeds = (feed.ecosystem for feed in scan.feeds if feed.HasField("content_time"))
+        complete_feeds = {feed.ecosystem for feed in scan.feeds if feed.HasField("content_time")}
+        lost_overflow = snapshot.find_lost_overflow(complete_feeds)
+        selection = await asyncio.to_thread(
+            VulnerabilitySelection, scan, self._selection, saved, snapshot.changes, lost_overflow
+        )
+        records = await asyncio.to_thread(build_records, selection, ids.column(slice(None)))
         self._records.set_result(snapshot, records, complete_feeds)
         self._selection, self._selection_revision, self._suggestion_revision = selection, revision, None
         return selection

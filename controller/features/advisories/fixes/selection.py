@@ -9,7 +9,7 @@ to False, until an SBOM, a suppression or a corrected advisory clears them. This
 
 import functools
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
@@ -107,6 +107,7 @@ class VulnerabilitySelection:
 
     `previous` is the result of the last pass, if any. The first pass receives `saved` instead, which is the result
     of `iter_unresolved` before the restart. `recorded` adds what this replica has not seen itself.
+    `lost_overflow` has the summaries that were computed from a lost feed.
     """
 
     def __init__(
@@ -115,6 +116,7 @@ class VulnerabilitySelection:
         previous: VulnerabilitySelection | None,
         saved: Iterable[AffectedNodes],
         recorded: RecordChanges,
+        lost_overflow: Mapping[str, OverflowSummary],
     ) -> None:
         self._scan = scan
         locations = scan.uses.locations
@@ -127,6 +129,9 @@ class VulnerabilitySelection:
         self._ranks: dict[str, npt.NDArray[np.int16]] = {}
         self.overflow: dict[str, OverflowSummary] = {}
         self.affected = list(self._select_most_severe())
+        if lost_overflow:
+            without_feed = {domain for domain, _ in scan.locations_without_feed()} if scan.feeds else self._domain_codes
+            self.overflow |= {domain: lost_overflow[domain] for domain in lost_overflow.keys() & without_feed}
         #: The previously affected nodes whose status is now unknown, keyed by (domain, subject).
         self._unknown: dict[tuple[str, str], AffectedNodes] = {}
         own_items = previous.iter_unresolved() if previous else saved

@@ -478,6 +478,25 @@ async def test_losing_the_feeds_does_not_resolve_items(root: Controller) -> None
     assert count_resolved_alerts(root, announced) == 0
 
 
+async def test_summary_item_outlasts_the_loss_of_the_feeds(root: Controller) -> None:
+    await report_sbom(root, "host", sbom_of("1"))
+    advisories = [lib_advisory(2000 + n, "introduced=0 fixed=2", "CRITICAL") for n in range(MAX_ITEMS + 2)]
+    await import_advisories(root, *advisories)
+    await wait_for_items(root, MAX_ITEMS + 1)
+    await root.clock.advance(seconds=1)
+    await root.stop()
+    for path in root.config.controller.data_dir.glob("advisories.sqlite*"):
+        path.unlink()
+
+    await root.start()
+
+    await root.clock.advance(seconds=10)
+    await wait_for_items(root, MAX_ITEMS + 1, "not listed individually: 2 (highest severity: critical)")
+    await report_sbom(root, "host", sbom_of("2"), 2)
+    await import_advisories(root, *advisories)
+    await wait_for_items(root, 0)
+
+
 async def test_suggested_release_must_support_the_node_platforms(root: Controller) -> None:
     async def release_for(version: str, architecture: str) -> None:
         digest = sha256_digest(version.encode())
