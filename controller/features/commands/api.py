@@ -32,6 +32,7 @@ from controller.fleet.commands.messages import (
 )
 from controller.fleet.commands.rejections import read_key_resets
 from controller.fleet.commands.targets import resolve_targets
+from controller.fleet.gate.rules import Gate
 from controller.fleet.resource import JOB_KIND
 from controller.fleet.state_view import StateView
 from controller.fleet.twin.fields import parse_resource_id
@@ -90,7 +91,7 @@ class CommandService(ServicePart):
             for domain, command_write in iter_command_records(self._state, command_id)
             if is_visible(domain)
         }
-        nodes_by_domain = existing_targets or await self._resolve_targets(request.targets)
+        nodes_by_domain = existing_targets or await self._resolve_targets(request.targets, caller)
         held_changes: list[command_pb2.HeldChange] = []
         if request.action.apply_desired_state.lift_hold and not existing_targets:
             backlog_changes = await self._describe_backlog_lifts(nodes_by_domain)
@@ -156,10 +157,10 @@ class CommandService(ServicePart):
         )
         if request.validate_only:
             snapshot = await self._take_snapshot(list(records))
-            find_nodes = self._replica.nodes.groups.find_known_nodes
+            gate = Gate(self._state, self._replica.nodes.groups.find_known_nodes, snapshot.now_ms, has_links=True)
             for domain, record in records.items():
                 command = command_from_record(domain, record, ms_to_hlc(snapshot.now_ms))
-                reply.forecasts.append(await forecast_targets(snapshot, self._state, find_nodes, command))
+                reply.forecasts.append(await forecast_targets(snapshot, self._state, gate, command))
         return reply
 
     def _add_waits(self, command: command_pb2.Command, is_visible: DomainVisibility) -> None:
@@ -178,13 +179,13 @@ class CommandService(ServicePart):
             expire_ms = record.expire_time.ToMilliseconds()
             command.waits.extend(forecaster.predict_waits(domain, pending_nodes, expire_ms))
 
-    async def _resolve_targets(self, targets: command_pb2.Targets) -> dict[str, tuple[str, ...]]:
+    async def _resolve_targets(self, targets: command_pb2.Targets, caller: Caller) -> dict[str, tuple[str, ...]]:
         """Returns the target node IDs, grouped by domain. Propagates errors from `resolve_targets`."""
         if targets.filter:
             if targets.nodes:
                 raise InvalidField("targets.filter", "cannot be combined with a list of nodes")
             scope = command_pb2.Targets(domain=self._own_domain, include_subtree=True)
-            domains = DomainScope(self._replica, targets if targets.domain else scope).domains()
+            domains = DomainScope(self._replica, targets if targets.domain else scope, caller).domains()
             node_ids = find_matching_nodes(await self._take_snapshot(domains), domains, targets.filter)
             if not node_ids and self._replica.nodes.freshness().pending:
                 raise NotFound(
@@ -252,7 +253,7 @@ class CommandService(ServicePart):
         self, request: command_pb2.ListCommandsRequest, caller: Caller
     ) -> command_pb2.ListCommandsResponse:
         """Returns a page of commands, newest first."""
-        in_scope = domain_filter(self._replica, request)
+        in_scope = domain_filter(self._replica, request, caller)
         is_visible = self._replica.authorizer.build_visibility_predicate(caller)
         commands, after = self._state.table.commands, parse_page(request).after
         if request.job:

@@ -114,12 +114,16 @@ class GaugeOutbox:
         if not has_same_state(published, report):
             return True
         domain, subject = node
-        if domain not in self._thresholds:
-            self._thresholds[domain] = read_domain_thresholds(self._state, domain)
-        thresholds = NodeThresholds(state_view, domain, subject, self._thresholds[domain], now_ms)
+        thresholds = NodeThresholds(state_view, domain, subject, self.get_thresholds(domain), now_ms)
         was_skewed = is_clock_skewed(published, self._attention_limits)
         is_skewed = is_clock_skewed(report, self._attention_limits)
         return was_skewed != is_skewed or thresholds.is_crossed(published, report)
+
+    def get_thresholds(self, domain: str) -> DomainThresholds:
+        """Returns the thresholds that can apply to a domain's nodes."""
+        if domain not in self._thresholds:
+            self._thresholds[domain] = read_domain_thresholds(self._state, domain)
+        return self._thresholds[domain]
 
     # Scheduling.
 
@@ -127,8 +131,9 @@ class GaugeOutbox:
         """Yields the nodes of the domains in which this controller has ever held a report."""
         streams = self._state.stream_directory.list_written_by(self._state.controller)
         for domain in sorted({stream.domain for stream in streams if stream.lane is Lane.LOCAL}):
-            for subject in self._state.iter_subjects(domain, "nodes"):
-                yield domain, subject
+            if may_hold_reports(self._state, domain):
+                for subject in self._state.iter_subjects(domain, "nodes"):
+                    yield domain, subject
 
     def track(self, node: NodeRef, now_ms: int) -> None:
         """Schedules a node's held report, or unschedules the node if it has none. Never postpones a report."""

@@ -4,10 +4,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from controller.fleet import recovery
 from federation.events.aspects import KEY_GRANT, RETIREMENT, REVOCATION, STREAM_REVOKED
 from federation.events.codec import Write
 from federation.events.identifiers import Key, StreamId
+from federation.state.recovery import Action
 from federation.state.retirement import retirement_key
 from federation.state.state import FederationState
 from federation.sync import grants
@@ -45,7 +45,8 @@ class Withdrawal:
     write: Write
     #: The peers that were in sync with the victim at a time when it knew this decision.
     witnesses: set[Controller] = field(default_factory=set)
-
+    #: The former witnesses that had to drop their copy, and must report that instead of returning it.
+    reporters: set[Controller] = field(default_factory=set)
     #: The victim's incarnation when it last gained witnesses.
     witnessed_in: str = ""
     #: Whether a restore since this decision may have lost it.
@@ -79,6 +80,8 @@ class Administrator:
         self._world = fleet.world
         self._figures = fleet.history.figures
         self.withdrawals: list[Withdrawal] = []
+        #: The decisions that a revocation of their author has voided, and that have not been repeated.
+        self.voided: list[Withdrawal] = []
         #: The members that the last confirmation has listed. None: there was none since the restore.
         self.reviewed: set[str] | None = None
         #: The victim's incarnation at that confirmation, whose revocation can void it.
@@ -93,7 +96,7 @@ class Administrator:
 
         def declare(proposal: Proposal) -> None:
             if proposal.state.authority.get_record(zone.domain) is None:
-                recovery.require_not_recovering(proposal.state, proposal.identity, "add children")
+                proposal.recovery.require(Action.ADMIT_CONTROLLER)
                 self._world.trace(f"{zone.name} joins")
                 duties.write_declaration(proposal, zone)
 
@@ -126,6 +129,16 @@ class Administrator:
         """Revokes one of a zone's certificates at the victim."""
         self._submit(self._fleet.victim, partial(self._revoke_certificate, zone=zone))
 
+    def repeat(self, lost: Withdrawal) -> None:
+        """Makes a lost decision again, as the procedure after a restore asks."""
+        drafts = {
+            RETIREMENT: self._retire,
+            STREAM_REVOKED: self._revoke_controller,
+            REVOCATION: self._revoke_certificate,
+        }
+        self._world.trace(f"the lost {lost.key.aspect} of {lost.zone.name} is repeated")
+        self._submit(self._fleet.victim, partial(drafts[lost.key.aspect], zone=lost.zone))
+
     def confirm(self, restored: dict[StreamId, Position]) -> None:
         """Confirms the victim's membership if it is in recovery mode, and excludes every zone that is trusted again.
 
@@ -134,7 +147,7 @@ class Administrator:
 
         def decide(proposal: Proposal) -> None:
             state = proposal.state
-            if not recovery.is_recovering(state, proposal.identity):
+            if not proposal.recovery.is_recovery_mode:
                 return
             undone = {withdrawal.zone for withdrawal in self.withdrawals if withdrawal.is_undone(state)}
             members = {domain for domain in state.authority.records if has_joined(state, domain)}
@@ -186,8 +199,9 @@ class Administrator:
         )
 
     def _forget_witness(self, controller: Controller) -> None:
-        for withdrawal in self.withdrawals:
+        for withdrawal in (*self.withdrawals, *self.voided):
             withdrawal.witnesses.discard(controller)
+            withdrawal.reporters.discard(controller)
 
     def _retire(self, proposal: Proposal, zone: Controller) -> None:
         self._fleet.stolen.add(zone)
@@ -197,8 +211,8 @@ class Administrator:
 
     def _revoke_controller(self, proposal: Proposal, zone: Controller) -> None:
         state, subject = proposal.state, f"controllers/{zone.name}"
-        is_recovering = recovery.is_recovering(state, proposal.identity)
-        revocation = decide_revocation(state, zone.name, zone.domain, reason_for(zone), is_recovering=is_recovering)
+        is_deferred = proposal.recovery.forbids_ending_streams(zone.name)
+        revocation = decide_revocation(state, zone.name, zone.domain, reason_for(zone), is_deferred=is_deferred)
         proposal.write(zone.domain, subject, STREAM_REVOKED, revocation, principal=PRINCIPAL)
         if self._world.happens(0.5):
             grant_key(proposal, zone, is_replacement=True)

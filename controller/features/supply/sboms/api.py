@@ -54,7 +54,7 @@ class SbomQueries(ServicePart):
         """Finds the nodes that run a package within a version range."""
         query = parse_package_query(request.purl, request.version_range)
         page = parse_page(request)
-        domains = DomainScope(self._replica, request).domains()
+        domains = DomainScope(self._replica, request, caller).domains()
         await self._replica.nodes.catch_up()
         await self._sboms.catch_up()
         matches = await asyncio.to_thread(self._sboms.store.find, query)
@@ -72,6 +72,7 @@ class SbomQueries(ServicePart):
         reply = artifact_pb2.FindAffectedNodesResponse(
             counts=count_nodes_by_exposure(node_ranks),
             version_scheme=query.scheme,
+            range_types=query.range_types,
             oldest_sbom_time=optional_timestamp(self._sboms.nodes.oldest_ms(node_ranks)),
             as_of_time=get_current_freshness(self._replica).find_oldest_as_of_time(domains),
         )
