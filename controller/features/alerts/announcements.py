@@ -150,7 +150,6 @@ def _is_active(item: attention_pb2.AttentionItem, queue: AttentionQueue, may_exi
     kind = KINDS.get(item.kind)
     if kind is None:
         return False
-    if item.examples:
-        return queue.has_any(kind, item.domain)
     cause = Cause(kind, item.domain, item.resource)
-    return queue.start_time_ms(cause) is not None or may_exist(cause)
+    is_queued = queue.has_any(kind, item.domain) if item.examples else queue.start_time_ms(cause) is not None
+    return is_queued or may_exist(cause)

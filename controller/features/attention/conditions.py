@@ -40,6 +40,10 @@ class AttentionKind:
     from_log: bool = True
     #: Whether items are hidden while their domain's controller is unreachable, because their status is unknown.
     needs_link: bool = False
+    #: Whether a probe sees the problem only while its node or peer is connected. The item stays in the meantime.
+    needs_connection: bool = False
+    #: Whether a probe sees the problem only in rejected calls, which a new leader has yet to receive.
+    needs_calls: bool = False
     #: Whether the problem is inferred from a lack of updates. Such items are also hidden between periodic syncs.
     is_timeout_based: bool = False
     #: Whether the problem starts at a deadline, which an air-gapped site may have met since its last bundle.

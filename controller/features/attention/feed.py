@@ -18,6 +18,7 @@ import numpy as np
 from controller.features.attention.catalogue import find_declarations
 from controller.features.attention.checks.trust import check_attestation, check_supply_chain
 from controller.features.attention.conditions import AttentionKind, Cause, CheckResult, Condition
+from controller.features.attention.evidence import LISTENING_PERIOD_S, is_out_of_sight
 from controller.features.attention.node_check import NodeCheck
 from controller.features.attention.probe import Cadence, Probe, ProbeContext
 from controller.features.attention.probes.vulnerabilities import VULNERABILITY, build_vulnerability_condition
@@ -110,6 +111,11 @@ class AttentionFeed:
         self._probe_due_s: dict[str, float] = {}
         #: The sources in `_probe_due_s` that nothing has triggered since their last run.
         self._untriggered_probes: set[str] = set()
+        #: By source, the conditions of the last run that stay while their node or peer is disconnected.
+        self._connection_conditions: dict[str, list[Condition]] = {}
+        #: The monotonic time of this replica's last election, and the leader-only sources that have not run since.
+        self._elected_s = time.monotonic()
+        self._unprobed_sources: set[str] = set()
         #: Scheduled re-evaluations, with deadlines in milliseconds since the epoch.
         self._requeue_deadlines: DeadlineQueue[str] = DeadlineQueue()
         #: For each node check, the root domains of the subtrees in which it must run again.
@@ -121,7 +127,7 @@ class AttentionFeed:
         #: Whether the initial evaluation has finished. Until then, an item's absence does not mean that it has ended.
         self.has_caught_up = False
         signals.listeners.append(self._on_signal)
-        replica.election_listeners.append(self._on_signal)  # Some probes run only on the leader.
+        replica.election_listeners.append(self._on_election)
 
     @property
     def is_complete(self) -> bool:
@@ -129,14 +135,21 @@ class AttentionFeed:
         signals = self._signals.read(VulnerabilitySignal)
         if any(signal.items is None or signal is not self._vulnerability_signal for signal in signals):
             return False
+        if self._unprobed_sources:
+            return False
         return self.has_caught_up and self._is_idle and not self._nodes.freshness().pending
 
     def may_exist(self, cause: Cause) -> bool:
-        """Returns whether a cause that is absent from the queue may still exist. Applies only to vulnerabilities."""
-        if cause.kind is not VULNERABILITY or cause.domain in self._state.authority.retired:
+        """Returns whether a cause that is absent from the queue may still exist, because nothing shows its end."""
+        kind = cause.kind
+        if kind.from_log or not self.is_enabled(kind) or cause.domain in self._state.authority.retired:
             return False
-        signals = self._signals.read(VulnerabilitySignal) if self.is_enabled(cause.kind) else ()
-        return any(signal.may_exist(cause.domain, cause.subject) for signal in signals)
+        if kind is VULNERABILITY:
+            signals = self._signals.read(VulnerabilitySignal)
+            return any(signal.may_exist(cause.domain, cause.subject) for signal in signals)
+        if self._unprobed_sources or (kind.needs_calls and time.monotonic() < self._elected_s + LISTENING_PERIOD_S):
+            return True
+        return is_out_of_sight(self._create_probe_context(wall_clock_ms()), cause)
 
     @property
     def _is_idle(self) -> bool:
@@ -222,6 +235,15 @@ class AttentionFeed:
     def _on_signal(self) -> None:
         self._trigger_probes()
         self._sources.wake()
+
+    def _on_election(self) -> None:
+        self._elected_s = time.monotonic()
+        for source, probes in self._probes.items():
+            if any(probe.leader_only for probe in probes):
+                self._paused_probes.pop(source, None)
+                self._unprobed_sources.add(source)
+                self._sources.add(source)
+        self._on_signal()
 
     def _trigger_probes(self) -> None:
         """Schedules the probes to run as soon as their minimum interval allows."""
@@ -357,7 +379,22 @@ class AttentionFeed:
             self._unchanged_probes.pop(source, None)  # The retry must not be skipped.
             raise
         self._schedule_probes(source)
+        self._unprobed_sources.discard(source)
+        conditions += self._select_out_of_sight(source, conditions, now_ms)
+        self._connection_conditions[source] = [condition for condition in conditions if condition.kind.needs_connection]
         return CheckResult(tuple(conditions))
+
+    def _select_out_of_sight(self, source: str, found: Iterable[Condition], now_ms: int) -> list[Condition]:
+        """Returns the previous conditions of a source that its probes could not have found again."""
+        context, found_causes = self._create_probe_context(now_ms), {condition.cause for condition in found}
+        return [
+            condition
+            for condition in self._connection_conditions.get(source, ())
+            if condition.cause not in found_causes and is_out_of_sight(context, condition.cause)
+        ]
+
+    def _create_probe_context(self, now_ms: int) -> ProbeContext:
+        return ProbeContext(self._replica, cache(self._peers), self._signals, self._limits, now_ms)
 
     def _schedule_probes(self, source: str) -> None:
         cadence = self._probes[source][0].cadence
@@ -377,7 +414,7 @@ class AttentionFeed:
         return PROBE_INTERVAL_S
 
     def _iter_probe_steps(self, probes: list[Probe], now_ms: int) -> Iterator[Condition | None]:
-        context = ProbeContext(self._replica, cache(self._peers), self._signals, self._limits, now_ms)
+        context = self._create_probe_context(now_ms)
         for probe in probes:
             if self._replica.is_leader or not probe.leader_only:
                 yield from probe.run(context)

@@ -100,15 +100,19 @@ def check_parent_link(context: CheckContext, domain: str) -> CheckResult:
 def _check_air_gap(context: CheckContext, hop: Hop, parent_domain: str) -> CheckResult:
     """Checks whether a downstream manual link is overdue."""
     state_view, state = context.state_view, committed_state(context.state_view)
-    air_gap = Freshness(
-        state, context.own_domain, context.now_ms, historical_state=None if state_view is state else state_view
-    ).find_air_gap(hop.domain)
+    past_state = None if state_view is state else state_view
+    freshness = Freshness(state, context.own_domain, context.now_ms, historical_state=past_state)
+    air_gap = freshness.find_air_gap(hop.domain)
+    if air_gap is None and (known_ms := freshness.unreachable_since_ms(parent_domain)) is not None:
+        # A nearer link has failed, so the item keeps the state that it had at the parent by then.
+        air_gap = Freshness(state, parent_domain, known_ms, historical_state=past_state).find_air_gap(hop.domain)
     recheck_ms = context.now_ms + RECOUNT_INTERVAL_MS
     if air_gap is None or air_gap.hop != hop:
-        # A nearer link may have failed, and its recovery does not rerun this domain's checks.
+        # A nearer link may be overdue, and its recovery does not rerun this domain's checks.
         return CheckResult(requeue_at_ms=recheck_ms)
     if not air_gap.is_overdue:
-        return CheckResult(requeue_at_ms=air_gap.overdue_ms)
+        is_last_known = air_gap.overdue_ms is not None and air_gap.overdue_ms <= context.now_ms
+        return CheckResult(requeue_at_ms=recheck_ms if is_last_known else air_gap.overdue_ms)
     frequency_s = state.authority.records[hop.domain].sync.frequency.seconds
     condition = Condition(
         CONTROLLER_DISCONNECTED,

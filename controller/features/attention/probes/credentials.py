@@ -29,6 +29,7 @@ CERTIFICATE_EXPIRING = AttentionKind(
     group_title="{count} certificates in {domain} are expiring or failing to renew",
     group_next_step="get attention --kind certificate-expiring --domain {domain}",
     from_log=False,
+    needs_connection=True,
 )
 
 
@@ -108,6 +109,7 @@ REVOKED_CALLER = AttentionKind(
     group_next_step="get attention --kind revoked-caller --domain {domain}",
     has_start_time=False,
     from_log=False,
+    needs_calls=True,
 )
 
 

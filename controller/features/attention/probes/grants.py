@@ -29,6 +29,7 @@ CHILD_UNKNOWN = AttentionKind(
     group_next_step="get attention --kind child-unknown --domain {domain}",
     has_start_time=False,
     from_log=False,
+    needs_calls=True,
 )
 UNKNOWN_TO_PARENT = AttentionKind(
     attention_pb2.ATTENTION_KIND_UNKNOWN_TO_PARENT,

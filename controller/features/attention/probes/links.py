@@ -21,6 +21,7 @@ CONTROLLER_SYNC_DEBT = AttentionKind(
     group_next_step="get peers",
     has_start_time=False,
     from_log=False,
+    needs_connection=True,
 )
 CONTROLLER_CLOCK_SKEW = AttentionKind(
     attention_pb2.ATTENTION_KIND_CONTROLLER_CLOCK_SKEW,
@@ -30,6 +31,7 @@ CONTROLLER_CLOCK_SKEW = AttentionKind(
     group_next_step="get peers",
     has_start_time=False,
     from_log=False,
+    needs_connection=True,
 )
 
 
@@ -60,7 +62,7 @@ def check_peer(peer: PeerSignals, domain: str, limits: AttentionLimits, now_ms: 
     subject, severity = f"controllers/{peer.controller}", Severity.MEDIUM
     behind_s = peer.behind_ms / 1000
     if peer.events >= limits.controller_backlog or behind_s >= limits.controller_behind_s:
-        message = "the peer is connected but has fallen far behind in acknowledging events"
+        message = "the peer has fallen far behind in acknowledging events"
         backlog_ratio = peer.events / max(1, limits.controller_backlog)
         extent = quantize_extent(max(backlog_ratio, behind_s / max(1.0, limits.controller_behind_s)))
         since_ms = now_ms - peer.behind_ms
@@ -129,6 +131,7 @@ NODE_SYNC_DEBT = AttentionKind(
     group_title="{count} nodes in {domain} have a large report backlog",
     has_start_time=False,
     from_log=False,
+    needs_connection=True,
 )
 
 
@@ -163,7 +166,7 @@ def build_backlog_condition(signal: BacklogSignal, limits: AttentionLimits) -> C
         f"nodes/{signal.node}",
         Severity.MEDIUM,
         signal.in_sync_ms,
-        f"the node is connected but has at least {limits.node_backlog} undelivered reports",
+        f"the node has at least {limits.node_backlog} undelivered reports",
         f"souverixctl describe node {signal.node}",
         quantize_extent(signal.reports / max(1, limits.node_backlog)),
         nodes=1,

@@ -16,6 +16,7 @@ STRAY_AGENT = AttentionKind(
     group_next_step="get attention --kind stray-agent --domain {domain}",
     has_start_time=False,
     from_log=False,
+    needs_calls=True,
 )
 BUNDLE_INCOMPLETE = AttentionKind(
     attention_pb2.ATTENTION_KIND_BUNDLE_INCOMPLETE,
