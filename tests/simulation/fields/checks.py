@@ -6,6 +6,7 @@ from controller.auth.bindings import Grants, Principal, read_bindings
 from controller.auth.roles import Role
 from controller.fleet.state_view import exists
 from federation.events.identifiers import Key
+from federation.fields.join import merge_fields
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from souverix.v1 import options_pb2
@@ -52,13 +53,18 @@ def _check_key(ledger: FieldLedger, state: FederationState, key: Key) -> None:
             _check_grants(state, key, edits)
     elif (edits, value.raw) not in ledger.checked_values:
         ledger.checked_values.add((edits, value.raw))
-        fields = flatten(value.body())
+        fields, has_conflict = flatten(value.body()), _has_conflict(state, key)
         for path in sorted(set(fields).union(*(edit.fields for edit in edits))):
             count_examination("I46")
-            if expected := explain_undone_change(edits, path, fields.get(path)):
+            if expected := explain_undone_change(edits, path, fields.get(path), has_conflict=has_conflict):
                 raise InvariantViolated(
                     "I46", f"{state.controller} reads {fields.get(path)} in {path} of {key}, not {expected}"
                 )
+
+
+def _has_conflict(state: FederationState, key: Key) -> bool:
+    merge = merge_fields(key, state.siblings(key), state.rank)
+    return merge is not None and bool(merge.conflicts)
 
 
 def _check_grants(state: FederationState, key: Key, edits: Collection[FieldEdit]) -> None:
@@ -74,7 +80,8 @@ def _check_grants(state: FederationState, key: Key, edits: Collection[FieldEdit]
     for member in MEMBERS:
         level = sum(grants.has_role(Principal(member), Role(role), key.domain) for role in ROLES) - 1
         is_member = level >= 0
-        expected = explain_undone_change(edits, ("members", member), PRESENT if is_member else None)
+        value = PRESENT if is_member else None
+        expected = explain_undone_change(edits, ("members", member), value, has_conflict=_has_conflict(state, key))
         if expected and (is_member or not may_be_less):
             raise InvariantViolated("I46", f"{state.controller} grants {member} level {level} in {name}: {expected}")
         is_whole = any(change.changed is None for change in role_changes) and len(role_changes) > 1

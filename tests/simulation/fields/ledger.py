@@ -153,9 +153,26 @@ def _list_protective(name: str, values: list[Any]) -> list[Any]:
     return values
 
 
-def explain_undone_change(edits: Collection[FieldEdit], path: Path, value: Hashable) -> str:
-    """Returns the changes that a field's `value` undoes, or an empty string if `edits` allow that value."""
+def _iter_carried_originals(edits: Collection[FieldEdit], copy: FieldEdit, path: Path) -> Iterator[FieldEdit]:
+    """Yields the earlier changes of a reappended write's stream that a concurrent write still carries.
+
+    Their IDs belong to the surviving fork now, so the copy cannot cite them, and conflicts with them instead.
+    """
+    concurrent = [other for other in edits if not (other is copy or other in copy.past or copy in other.past)]
+    return (each for each in copy.repeats if each.sets(path) and any(each in other.past for other in concurrent))
+
+
+def explain_undone_change(
+    edits: Collection[FieldEdit], path: Path, value: Hashable, *, has_conflict: bool = False
+) -> str:
+    """Returns the changes that a field's `value` undoes, or an empty string if `edits` allow that value.
+
+    `has_conflict` is true if the key has an open conflict, which reports an overruled change.
+    """
     changes = list_last_changes(edits, path)
+    originals = (original for change in changes for original in _iter_carried_originals(edits, change, path))
+    if has_conflict and any(original.fields.get(path) == value for original in originals):
+        return ""
     copies = [
         edit
         for edit in edits
