@@ -8,6 +8,7 @@ import pytest
 from controller.pki.signing import Ed25519Signer
 from souverix.v1 import attention_pb2, authority_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.node_config import delivered_config
 from tests.fleet.replication import (
     assert_log_verifies,
     create_policy,
@@ -239,6 +240,29 @@ def test_a_domain_that_was_declared_without_a_controller_can_get_one(fleet: Flee
     assert read_record(root, "zone").master_of_record == zone.id
     assert root.node_ids("mode = LIVE", domain="zone") == ["n0"]
     assert not open_conflicts(root)
+
+
+@pytest.mark.parametrize("key_domain", ["zone", "rack"])
+def test_a_secret_from_across_a_partition_survives_a_late_join(fleet: Fleet, key_domain: str) -> None:
+    root, region = fleet.root, fleet.add_controller("region")
+    root.ctl("create domain zone --parent region")
+    root.ctl("create domain rack --parent zone")
+    fleet.advance(seconds=5)
+    file = fleet.directory / "app.yaml"
+    spec = "  spec:\n    components:\n      app:\n        configuration:\n          password: !secret secret\n"
+    file.write_text(f"policy:\n  name: {key_domain}/app\n{spec}")
+    root.ctl("create secrets --key-holder region -f", file)
+    file.write_text(file.read_text().replace(f"name: {key_domain}/app", "name: global/app"))
+    fleet.partition(region)
+    root.ctl("apply --yes -f", file)
+    zone = fleet.add_controller("zone", region)
+    zone.ctl("create node n1 --domain rack")
+    node = fleet.add_node("n1", zone)
+
+    fleet.heal(region)
+    fleet.advance(seconds=RECONNECT_TIME_S + 10)
+
+    assert delivered_config(node) == {"password": "secret"}
 
 
 @pytest.mark.parametrize(("node_count", "backup_has_nodes"), [(2, True), (2000, False)])

@@ -116,9 +116,13 @@ class SecretKeyReconciler(Reconciler[str]):
         if recipient is None:
             return None
         path, own_domains = tree.get_path(domain) or (), tree.find_domains_represented_by(self.controller_id)
-        for name in (
-            name for ancestor in path if ancestor in own_domains for name in get_key_names(self.state, ancestor)
-        ):
+        key_domains = [ancestor for ancestor in path if ancestor in own_domains]
+        if tree.records[domain].parent in own_domains:
+            # This controller may have served these domains before the child joined. The join cannot rule out that a
+            # secret was encrypted with their keys on the other side of a partition.
+            key_domains += sorted(tree.find_domains_represented_by(tree.records[domain].controller))
+        names = (name for key_domain in key_domains for name in get_key_names(self.state, key_domain))
+        for name in (name for name in names if name != recipient.name):
             record_key = wrapped_key(domain, name)
             existing_record = record_key.read(self.state)
             if existing_record is not None and existing_record.controller_key == recipient.controller_key:
