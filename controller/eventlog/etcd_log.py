@@ -38,6 +38,7 @@ from controller.eventlog.etcd.client import Etcd, created_at, delete_range, get,
 from controller.eventlog.etcd.connection import RetryBackoff
 from controller.eventlog.etcd.errors import (
     QUOTA_EXCEEDED_HINT,
+    AccessDenied,
     Compacted,
     EtcdError,
     EtcdRequestRejected,
@@ -79,6 +80,8 @@ MIN_DEFRAG_FREE_BYTES = 64 * 1024 * 1024
 """Defragment only if it frees at least this much space. A smaller amount would soon be reused anyway."""
 MIN_DEFRAG_FREE_FRACTION = 0.5
 """Defragment only if at least this fraction of the file is free, so that it frees more data than it rewrites."""
+METRICS_INTERVAL_S = 30.0
+"""Minimum interval between reads of etcd's metrics, which cost far more than the Status RPC."""
 
 
 class EtcdLog:
@@ -98,6 +101,8 @@ class EtcdLog:
         self.importer = EtcdImporter(self._etcd, self._layout)
         #: Keeps fencing tokens increasing after the log moves to a new store, because agents reject lower tokens.
         self._token_base = 0
+        self._metrics_status: pb.StatusResponse | None = None
+        self._next_metrics_read_s = 0.0
 
     @property
     def identity(self) -> str:
@@ -314,7 +319,7 @@ class EtcdLog:
     async def space(self) -> StoreUsage:
         """Implements StoredLog.space for the connected member."""
         with as_log_errors():
-            status = await self._etcd.status()
+            status = await self._read_status()
         is_full = any("alarm:NOSPACE" in problem for problem in status.errors)
         free_bytes = max(0, status.dbSize - status.dbSizeInUse)
         reason = f"the etcd storage quota is exceeded: {QUOTA_EXCEEDED_HINT}" if is_full else ""
@@ -326,6 +331,18 @@ class EtcdLog:
             quota_bytes if quota_bytes > 0 else None,
             is_quota_unknown=quota_bytes == 0,
         )
+
+    async def _read_status(self) -> pb.StatusResponse:
+        """Read the member's status, or else its sizes. Raises AccessDenied if neither can be read."""
+        try:
+            return await self._etcd.status()
+        except AccessDenied:
+            if time.monotonic() >= self._next_metrics_read_s:
+                self._metrics_status = await self._etcd.read_sizes_from_metrics()
+                self._next_metrics_read_s = time.monotonic() + METRICS_INTERVAL_S
+            if self._metrics_status is None:
+                raise
+            return self._metrics_status
 
     async def publish_archived_offset(self, replica: str, offset: int) -> None:
         """Implements StoredLog.publish_archived_offset."""

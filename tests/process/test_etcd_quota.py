@@ -10,7 +10,7 @@ import pytest
 
 from controller.eventlog.errors import LogUnavailable
 from controller.eventlog.etcd.client import Etcd
-from controller.eventlog.etcd.errors import SpaceExceeded
+from controller.eventlog.etcd.errors import AccessDenied, SpaceExceeded
 from souverix.v1 import node_pb2
 from tests.process.ctl import Ctl
 from tests.process.etcd_logs import PATIENCE_S, TTL_S, exhaust_quota, open_etcd_log, read_all
@@ -74,6 +74,22 @@ async def test_append_committed_despite_a_no_space_error_is_detected(
         head = await log.append(lease.leadership, await log.head(), b"one")
         assert head == await log.head()
         assert await read_all(log) == [(0, b"one")]
+
+
+async def test_usage_is_known_if_only_the_root_role_may_read_the_status(
+    etcd: EtcdProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def deny(_: Etcd) -> None:
+        raise AccessDenied("etcdserver: permission denied")
+
+    async with open_etcd_log(etcd.endpoint) as log:
+        await exhaust_quota(etcd.endpoint)
+        monkeypatch.setattr(Etcd, "status", deny)  # Only some etcd releases do this.
+
+        usage = await log.space()
+
+    assert usage.quota_bytes == QUOTA_BYTES
+    assert usage.file_bytes > QUOTA_BYTES / 2 > usage.free_bytes
 
 
 def test_node_status_is_last_known_while_the_alarm_keeps_a_controller_from_leading(tmp_path: Path) -> None:

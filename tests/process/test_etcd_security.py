@@ -18,6 +18,7 @@ from controller.config.file import load_config
 from controller.eventlog.errors import LogRequestRejected, LogUnavailable
 from controller.eventlog.etcd import connection
 from controller.eventlog.etcd.access import EtcdAccess, EtcdPassword, TlsFiles
+from controller.eventlog.etcd.metrics import read_sizes
 from controller.eventlog.etcd_log import EtcdLog
 from controller.eventlog.port import CommitAt
 from controller.replica.configured_log import open_store
@@ -179,6 +180,16 @@ async def test_the_log_works_over_mutual_tls_with_a_password(secured_etcd: Secur
         await lease.release()
     finally:
         await log.close()
+
+
+async def test_sizes_are_read_from_the_metrics_over_mutual_tls(secured_etcd: SecuredEtcd) -> None:
+    address, tls = secured_etcd.process.endpoint, secured_etcd.authority.issue("replica")
+
+    sizes = await read_sizes(address, tls)
+
+    assert sizes is not None
+    assert 0 < sizes.dbSizeInUse <= sizes.dbSize < sizes.dbSizeQuota
+    assert await read_sizes(address, TlsFiles(tls.ca_certificate)) is None
 
 
 def test_init_configures_an_existing_cluster_and_rejects_a_used_prefix(

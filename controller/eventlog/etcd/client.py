@@ -4,12 +4,14 @@ The client never retries a write that got no response. It raises OutcomeUnknown 
 how to determine whether the write was applied.
 """
 
+import time
 from collections.abc import AsyncGenerator, Sequence
 from typing import Self
 
 from controller.eventlog.etcd.connection import ATTEMPT_TIMEOUT_S, EtcdConnection
 from controller.eventlog.etcd.errors import EtcdRequestRejected
 from controller.eventlog.etcd.lease import Lease, now_s
+from controller.eventlog.etcd.metrics import read_sizes
 from controller.eventlog.etcd.watch import watch
 from souverix.etcdrpc import etcdrpc_pb2 as pb
 
@@ -116,6 +118,14 @@ class Etcd(EtcdConnection):
             lambda member: member.maintenance.Status, pb.StatusRequest(), write=False
         )
         return response
+
+    async def read_sizes_from_metrics(self) -> pb.StatusResponse | None:
+        """Return the size fields of `status` without needing a role, or None if the metrics are not served.
+
+        Raises EtcdUnavailable.
+        """
+        member = await self.get_member(time.monotonic() + ATTEMPT_TIMEOUT_S)
+        return await read_sizes(member.address, self._access.tls)
 
     def watch(
         self, key: bytes, range_end: bytes = b"", *, start_revision: int, reports_idle: bool = True

@@ -54,6 +54,13 @@ def probe_disk(context: ProbeContext) -> Iterator[Condition]:
     if store is not None:
         assumed_quota_gib = context.replica.config.log.assumed_quota_gib
         yield from check_quota(context.controller, context.domain, store, assumed_quota_gib, context.now_ms)
+    elif storage is not None:
+        message = (
+            "the size of the etcd database is unknown, so it can reach its quota without a warning; serve /metrics on "
+            "etcd's client port, or let this controller's etcd user read the member's status"
+        )
+        subject = f"controllers/{context.controller}/etcd"
+        yield Condition(DISK_FULL, context.domain, subject, Severity.LOW, context.now_ms, message, _STATUS_COMMAND)
     with contextlib.suppress(OSError):
         space = get_disk_space(context.replica.config.controller.data_dir)
         disk = DiskSignal(space.free_bytes, space.total_bytes, space.unwritable_reason(), *log_status)
