@@ -114,7 +114,7 @@ def test_a_command_that_crosses_an_air_gap_is_checked_at_the_site(fleet: Fleet, 
     assert outcomes(island, stolen) == {"n2": "ISSUER_REVOKED"}
 
 
-def test_deleting_a_binding_names_the_commands_to_cancel_by_issuer(fleet: Fleet, scripts: SimulatedScripts) -> None:
+def test_a_users_commands_are_cancelled_by_issuer(fleet: Fleet, scripts: SimulatedScripts) -> None:
     root, bob = fleet.root, fleet.add_user("bob")
     add_offline_node(fleet, scripts, "n1", fleet.add_controller("zone"))
     root.ctl("create role-binding zone/bob --role operator --member user:bob")
@@ -123,7 +123,6 @@ def test_deleting_a_binding_names_the_commands_to_cancel_by_issuer(fleet: Fleet,
 
     preview = root.ctl("delete role-binding zone/bob --dry-run -o json").json["pendingWork"]["items"]
     assert {item["name"] for item in preview} == {f"commands/{first}", f"commands/{second}"}
-    assert "souverixctl command cancel --issuer user:bob" in root.ctl("delete role-binding zone/bob").err
     assert "2 commands would be cancelled" in root.ctl("command cancel --issuer user:bob --dry-run").err
     fleet.advance(seconds=3)
     assert outcomes(root, first) == {"n1": "PENDING"}
@@ -132,6 +131,23 @@ def test_deleting_a_binding_names_the_commands_to_cancel_by_issuer(fleet: Fleet,
     fleet.advance(seconds=3)
 
     assert [outcomes(root, command)["n1"] for command in (first, second, other)] == ["CANCELLED"] * 2 + ["PENDING"]
+
+
+def test_removing_a_member_cancels_their_queued_commands(fleet: Fleet, scripts: SimulatedScripts) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    bob, carol, eve = (fleet.add_user(name) for name in ("bob", "carol", "eve"))
+    node = add_offline_node(fleet, scripts, "n1", zone)
+    root.ctl("create role-binding global/noc --role operator --member user:bob --member user:carol --member user:eve")
+    root.ctl("create role-binding zone/carol --role operator --member user:carol")
+    fleet.advance(seconds=3)
+    commands = [queue(root, "n1", bob), queue(zone, "n1", bob), queue(root, "n1", carol), queue(root, "n1", eve)]
+
+    root.ctl("set role-binding global/noc --member user:eve")
+    fleet.advance(seconds=3)
+    node.start()
+    fleet.advance(seconds=30)
+
+    assert [outcomes(root, command)["n1"] for command in commands] == ["CANCELLED"] * 2 + ["SUCCEEDED"] * 2
 
 
 def test_changing_a_binding_names_the_commands_of_former_operators(fleet: Fleet) -> None:

@@ -13,6 +13,7 @@ from controller.auth.identities import ClientIdentity, TokenIdentity
 from controller.auth.methods import METHODS, READ_METHODS
 from controller.auth.roles import BINDABLE_ROLES, Role
 from controller.errors.exceptions import AccessDenied
+from controller.features.access.former_operators import may_include
 from controller.features.access.link_check import check_link
 from controller.features.access.pending_work import IssuedWork, find_pending_work
 from controller.replica.replica import Replica
@@ -82,7 +83,7 @@ class RoleBindingMethods(ResourceMethods[access_pb2.RoleBinding]):
 
         def is_affected(work: IssuedWork) -> bool:
             is_covered = role is Role.FLEET_ADMIN or self._state.authority.is_within(work.domain, domain)
-            return is_covered and any(_may_include(member, work.principal) for member in members)
+            return is_covered and any(may_include(member, work.principal) for member in members)
 
         pending_work = await find_pending_work(self._replica, caller, is_affected)
         if pending_work.items:
@@ -92,16 +93,6 @@ class RoleBindingMethods(ResourceMethods[access_pb2.RoleBinding]):
 def _list_operators(spec: access_pb2.RoleBindingSpec) -> set[str]:
     """Returns the members whom a binding allows to issue commands."""
     return set(spec.members) if Role(spec.role).includes(Role.OPERATOR) else set()
-
-
-def _may_include(member: str, principal: str) -> bool:
-    """Returns whether a binding's member is the principal, or a group of the principal's identity provider.
-
-    Only a token lists a user's groups, so any user of that provider may have acted as a member of the group.
-    """
-    if member.startswith("group:"):
-        return principal.startswith("oidc:") and member.rpartition("@")[2] == principal.rpartition("@")[2]
-    return member == principal
 
 
 class AccessChecks(ServicePart):

@@ -108,19 +108,17 @@ def create_binding(session: Session, name: str, **option_values: Any) -> None:
     BINDINGS.present_write(session, reply, binding.name, "created", option_values)
 
 
+_PENDING_WORK_FATE = "queued commands that no role allows any more are cancelled, but running ones and jobs continue"
+
 BINDINGS.add_get()
 BINDINGS.add_describe()
 BINDINGS.add_set(
     "--member user:alice --member group:noc@corp",
-    after=lambda session, reply: print_pending_work(
-        session, reply.pending_work, "removing the role of their issuer does not stop them"
-    ),
+    after=lambda session, reply: print_pending_work(session, reply.pending_work, _PENDING_WORK_FATE),
 )
 BINDINGS.add_delete(
-    "All members of the binding lose the role. Their unfinished commands and jobs are listed, but not cancelled.",
-    after=lambda session, reply: print_pending_work(
-        session, reply.pending_work, "deleting the binding cancels nothing"
-    ),
+    "All members of the binding lose the role. Their queued commands are cancelled, unless another role allows them.",
+    after=lambda session, reply: print_pending_work(session, reply.pending_work, _PENDING_WORK_FATE),
 )
 add_edit(BINDINGS)
 add_label(BINDINGS)

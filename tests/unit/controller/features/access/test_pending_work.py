@@ -2,7 +2,7 @@
 
 import pytest
 
-from controller.features.access.api import _may_include
+from controller.features.access.former_operators import may_include
 
 
 @pytest.mark.parametrize(
@@ -15,4 +15,4 @@ from controller.features.access.api import _may_include
 )
 def test_a_group_stands_for_all_users_of_its_identity_provider(member: str, principals: list[str]) -> None:
     issuers = ("oidc:alice@corp", "oidc:bob@example.org@corp", "oidc:alice@partner", "user:alice", "user:alice@corp")
-    assert [issuer for issuer in issuers if _may_include(member, issuer)] == principals
+    assert [issuer for issuer in issuers if may_include(member, issuer)] == principals
