@@ -38,6 +38,12 @@ def find_replaced_secrets(history: PolicyHistory, secrets: set[tuple[str, str]])
     return replaced_ms
 
 
+def find_restored_secrets(history: PolicyHistory, spec: PolicySpec) -> list[str]:
+    """Returns the sorted fields in which an edit to `spec` would bring back a secret that was replaced."""
+    added_secrets = set(iter_spec_secrets(spec)).difference(iter_spec_secrets(history.spec) if history.spec else ())
+    return sorted(find_replaced_secrets(history, added_secrets))
+
+
 def secrets_in_domain(state: FederationState, domain: str) -> Iterator[Secret]:
     """Yields the secrets in a domain's policies. See `iter_subject_secrets`."""
     for subject in list_secret_holders(state, domain):

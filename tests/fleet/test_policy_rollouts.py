@@ -78,7 +78,9 @@ def test_a_late_node_and_the_export_have_the_rotated_password(
         repository.ctl("create secrets -f", repository.file)
         assert "replaced secret" not in repository.diff()
         repository.roll_out()
-    plan = repository.ctl("rollout undo global/sip --dry-run").out
+    refusal = repository.ctl("rollout undo global/sip --yes", code=None).err
+    assert "would restore the replaced secret app:password" in refusal
+    plan = repository.ctl("rollout undo global/sip --dry-run --to-revision", repository.revisions()[1]).out
     assert "restores a replaced secret: app:password" in plan
 
     nodes.append(fleet.add_node("late"))

@@ -114,8 +114,16 @@ def test_a_domain_secret_is_declared_rolled_out_and_rolled_back(fleet: Fleet, zo
     assert delivered_config(node) == {"token": TOKEN, "password": REPLACEMENT, "note": PUBLIC}
     assert "COMPLETED" in root.ctl("get rollout zone/own").out
 
-    root.ctl("rollout undo zone/own --yes")
-    fleet.advance(seconds=10)
+    root.ctl("set policy zone/own --config app:note=changed")
+    first_revision = root.ctl("rollout history zone/own -o json").json["revisions"][-1]["id"]
+    undo = f"rollout undo zone/own --to-revision {first_revision}"
+    assert "replaced secret" not in root.ctl(undo, "--dry-run").out
+    root.ctl(undo, "--yes")
+    fleet.advance(seconds=20)
+    assert delivered_config(node) == {"token": TOKEN, "password": REPLACEMENT, "note": PUBLIC}
+
+    root.ctl(undo, "--yes")  # Only the secret is left to revert.
+    fleet.advance(seconds=20)
     assert delivered_config(node)["password"] == PASSWORD
 
     export_everything(fleet)

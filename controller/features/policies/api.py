@@ -206,6 +206,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             message = build_revision_message(self._state, history, revisions_by_position[position])
             if not is_viewer:
                 remove_filters(message.spec.strategy)
+                message.ClearField("undo_spec")  # It can contain secrets from revisions that are not inherited.
                 message.cause, message.reason = message.cause.partition(":")[0], ""
             return message
 

@@ -4,12 +4,13 @@ from collections.abc import Iterator
 
 from controller.features.rollouts.plan import format_name_list
 from controller.fleet.audit.changes import truncate_value
-from controller.fleet.declared_secrets import find_replaced_secrets, iter_spec_secrets
+from controller.fleet.declared_secrets import find_restored_secrets
 from controller.fleet.domain_rules import find_approval_domain
 from controller.fleet.revisions.edits import describe_unstaged_hold, find_retained_holds, is_same_revision
 from controller.fleet.revisions.history import PolicyHistory
 from controller.fleet.revisions.merges import why_unmerged
 from controller.fleet.revisions.revision import Revision
+from controller.fleet.revisions.undo import build_undo_content
 from controller.fleet.rollouts.controls import undo_target
 from controller.fleet.rollouts.preconditions import describe_changed_release, why_release_changed, why_unapproved
 from controller.fleet.state_view import StateView
@@ -35,6 +36,7 @@ def build_revision_message(
     """Converts a revision to its API message."""
     record, decisions = revision.record, revision.decisions
     state, reason = _get_revision_state(state_view, history, revision)
+    undo_content = build_undo_content(history, revision)
     return policy_pb2.PolicyRevision(
         id=revision.id,
         spec=record.spec,
@@ -48,6 +50,7 @@ def build_revision_message(
         release_digests=record.release_digests,
         parents=revision.parents,
         is_undo_target=revision is undo_target(history),
+        undo_spec=None if undo_content == record.spec else undo_content,
     )
 
 
@@ -98,10 +101,9 @@ def order_warnings(spec: policy_pb2.PolicySpec) -> Iterator[str]:
 
 def secret_warnings(history: PolicyHistory, spec: policy_pb2.PolicySpec) -> Iterator[str]:
     """Yields a warning if an edit, such as an undo or a revert, restores secrets that were replaced."""
-    added_secrets = set(iter_spec_secrets(spec)).difference(iter_spec_secrets(history.spec) if history.spec else ())
-    if restored_secrets := find_replaced_secrets(history, added_secrets):
+    if restored_secrets := find_restored_secrets(history, spec):
         yield (
-            f"the edit restores a replaced secret: {format_name_list(sorted(restored_secrets))}; set a new "
+            f"the edit restores a replaced secret: {format_name_list(restored_secrets)}; set a new "
             "value if the earlier value must no longer be used"
         )
 

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
+from controller.fleet.declared_secrets import find_restored_secrets
 from controller.fleet.revisions import decisions
 from controller.fleet.revisions.brakes import draft_release, iter_engaged_brakes
 from controller.fleet.revisions.decisions import DecisionLogDraft, RolloutId, Writer
@@ -10,6 +11,7 @@ from controller.fleet.revisions.edits import draft_revision, draft_spec, extract
 from controller.fleet.revisions.history import PolicyHistory, with_snapshot
 from controller.fleet.revisions.merges import why_unmerged
 from controller.fleet.revisions.revision import Revision
+from controller.fleet.revisions.undo import build_undo_content
 from controller.fleet.rollouts.domain_rollouts import DomainRollout, list_finished_revisions
 from controller.fleet.rollouts.preconditions import describe_changed_release
 from controller.fleet.state_view import StateView
@@ -225,7 +227,7 @@ class _PolicyAction:
         return self._repeat_latest(f"promotion of {self.latest.id}, skipping waves", skip_waves=True)
 
     def undo(self) -> str:
-        """Creates a new revision with the content of an earlier revision. The policy keeps its current strategy."""
+        """Creates a new revision with the content of an earlier revision. It keeps the strategy and rotated secrets."""
         target_revision = self._requested_revision() or undo_target(self.history)
         if target_revision is None and (
             self.history.awaits_merge or any(revision.branches for revision in self.history.revisions)
@@ -241,7 +243,13 @@ class _PolicyAction:
             if self.request.skip_waves:
                 problem += f"; to skip its waves, run {self._format_command('promote')}"
             raise self._wrong_state_error(problem)
-        spec = None if target_revision.is_deletion else with_snapshot(self.history.last_spec, target_revision.spec)
+        content = build_undo_content(self.history, target_revision)
+        if not self.request.revision and (fields := find_restored_secrets(self.history, content)):
+            raise self._wrong_state_error(
+                f"the undo would restore the replaced secret {fields[0]}; if that value may still be used, pass "
+                f"--to-revision {target_revision.id}"
+            )
+        spec = None if target_revision.is_deletion else with_snapshot(self.history.last_spec, content)
         suffix = ", skipping waves" if self.request.skip_waves else ""
         revision = draft_revision(
             self.state_view,

@@ -463,10 +463,9 @@ def undo(session: Session, name: str, **option_values: Any) -> None:
     current_policy = policy_pb2.Policy(name=name, spec=revisions[0].spec)
     with suppress(ApiError):  # The policy may have been deleted.
         _, current_policy = POLICIES.fetch(session, name)
+    content = target_revision.undo_spec if target_revision.HasField("undo_spec") else target_revision.spec
     restored_policy = (
-        None
-        if target_revision.deleted
-        else _build_undo_policy(current_policy, target_revision.spec, request.skip_waves)
+        None if target_revision.deleted else _build_undo_policy(current_policy, content, request.skip_waves)
     )
     POLICIES.confirm_write(session, request, name, lambda: (current_policy, restored_policy), option_values)
     reply = session.connection.call(request)
