@@ -117,7 +117,7 @@ class SecretScan:
     def _describe(self, domain: str, subject: str, recorded: set[_Value]) -> list[Secret]:
         in_use = self._find_values_in_use(domain, subject, recorded)
         values = recorded | in_use
-        exposed = {value for value in values if self._is_key_exposed(domain, value[2])}
+        exposed = {value for value in values if self.is_key_exposed(domain, value[2])}
         changed_fields = self._find_changed_fields(domain, values - exposed)
         secrets = []
         for value in sorted(values):
@@ -156,7 +156,8 @@ class SecretScan:
             return {(secret.field, secret.id, secret.key) for secret in secrets}
         return set()
 
-    def _is_key_exposed(self, domain: str, key_name: str) -> bool:
+    def is_key_exposed(self, domain: str, key_name: str) -> bool:
+        """Returns whether a revoked controller could use the key with which a secret in `domain` was encrypted."""
         key_domain = parse_key_domain(key_name)
         if self._get_digest(domain) and key_domain not in self._state.authority.get_branch(domain):
             return True  # A site that has moved keeps the keys of its former domain.

@@ -34,6 +34,15 @@ def list_items(fleet: Fleet) -> list[attention_pb2.AttentionItem]:
     return sorted(fleet.root.attention("SECRETS_EXPOSED"), key=lambda item: item.domain)
 
 
+def acknowledge_old_values(fleet: Fleet) -> None:
+    """Confirms that the replaced values are disabled, which must close all items."""
+    items = list_items(fleet)
+    assert items
+    for item in items:
+        fleet.root.ctl(f"set attention {item.id} --state acknowledged --reason disabled")
+    assert not list_items(fleet)
+
+
 def list_exposed(at: Controller, user: str = "") -> set[str]:
     secrets = at.ctl("get secrets --exposed -o json", user=user).json.get("secrets", [])
     return {secret["resource"].rpartition("/")[2] for secret in secrets}
@@ -95,7 +104,10 @@ def test_items_stay_until_the_secrets_are_changed(fleet: Fleet, zone: Controller
     write_secret(root, "set", "zone/local")
     # A retirement replaces the root's key again, but exposes nothing.
     root.ctl("federation retire sibling --reason closed --force --yes")
-    assert not list_items(fleet)
+    assert not list_exposed(root)
+    # The new ciphertexts hide the same password, which no controller can rule out.
+    assert ["may still be valid" in item.cause for item in list_items(fleet)] == [True, True]
+    acknowledge_old_values(fleet)
 
     root.ctl("set policy global/base --yes --config", f"app:password={ciphertext}")
     assert list_exposed(root) == {"base"}
@@ -129,7 +141,7 @@ def test_a_stolen_region_exposes_its_zones_secrets(fleet: Fleet) -> None:
 
     write_secret(zone, "set", "zone/local")
 
-    assert not list_items(fleet)
+    acknowledge_old_values(fleet)
 
 
 def test_a_restore_keeps_the_exposure_of_an_air_gapped_site(fleet: Fleet) -> None:
@@ -142,7 +154,7 @@ def test_a_restore_keeps_the_exposure_of_an_air_gapped_site(fleet: Fleet) -> Non
     root.restore(root.back_up())
     root.confirm_membership()
 
-    assert len(list_items(fleet)) == 1
+    assert len(list_items(fleet)) == 2
     assert list_exposed(root) == {"unchanged"}
 
 
@@ -161,7 +173,7 @@ def test_a_failover_keeps_the_items_and_their_acknowledgement(
 
     assert [item.id for item in list_items(fleet)] == [in_use.id]
     write_secret(root, "set", "global/base")
-    assert not list_items(fleet)
+    acknowledge_old_values(fleet)
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])
@@ -177,16 +189,16 @@ def test_the_item_returns_with_a_revocation_that_the_backup_lacks(
     if is_replaced:
         theft.rebuild(fleet, zone)
     write_secret(root, "set", "global/changed")
-    [before] = list_items(fleet)
+    before = [item.id for item in list_items(fleet)]
 
     root.restore(backup)
 
-    assert [item.id for item in list_items(fleet)] == [before.id]
+    assert [item.id for item in list_items(fleet)] == before
     root.confirm_membership(*["--admit=zone-control"] * is_replaced)
     fleet.advance(seconds=5)
     assert list_exposed(root) == {"unchanged"}
     write_secret(root, "set", "global/unchanged")
-    assert not list_items(fleet)
+    acknowledge_old_values(fleet)
 
 
 def prune_log(fleet: Fleet, at: Controller, patch: pytest.MonkeyPatch) -> None:
@@ -244,7 +256,7 @@ def test_a_replaced_root_exposes_the_secrets_of_every_domain(fleet: Fleet, zone:
     assert [item.domain for item in list_items(fleet)] == ["global", zone.name]
     for policy in ("global/base", "zone/local"):
         write_secret(root, "set", policy)
-    assert not list_items(fleet)
+    acknowledge_old_values(fleet)
 
 
 def test_a_moved_site_exposes_its_former_domains_secrets(fleet: Fleet, zone: Controller) -> None:

@@ -58,7 +58,11 @@ def probe_secret_keys(context: ProbeContext) -> Iterator[Condition | None]:
 
 @probe(cadence=Cadence.SLOW, inputs=(*SCANNED_ASPECTS, ATTENTION_MARK))
 def probe_exposed_secrets(context: ProbeContext) -> Iterator[Condition | None]:
-    """Yields up to two conditions per domain: for the exposed secrets that are in use, and for the removed ones."""
+    """Yields up to two conditions per domain: for the exposed secrets that are in use, and for the former ones.
+
+    A new ciphertext can hide the same value, and the old value may still be accepted. Only a user can therefore confirm
+    that an exposure is over.
+    """
     state = context.replica.state
     path = state.authority.get_path(context.domain)
     if not path or find_unexposed_key_names(state, path[0]) is None:
@@ -67,7 +71,7 @@ def probe_exposed_secrets(context: ProbeContext) -> Iterator[Condition | None]:
     for domain in state.authority.list_subtree(context.domain):
         exposed: list[Secret] = []
         for secrets in scan.iter_batches(domain):
-            exposed += (secret for secret in secrets if secret.exposed)
+            exposed += (secret for secret in secrets if scan.is_key_exposed(secret.domain, secret.key))
             if next(reads) % SLICE_SIZE == 0:
                 yield None
         yield from _build_exposure_conditions(context, domain, exposed)
@@ -82,6 +86,7 @@ def _build_exposure_conditions(context: ProbeContext, domain: str, exposed: Sequ
         # An acknowledgement must not cover another secret or a later revocation, so both are part of the item's ID.
         ids = sorted(secret.id for secret in exposed if (secret.resource, secret.field) in fields)
         content = json.dumps([severity, ids]).encode() + compute_revocation_digest(state, domain)
+        is_listed = any(secret.exposed for secret in exposed if (secret.resource, secret.field) in fields)
         resource, field = min(fields)
         others = f" and {len(fields) - 1} more" if len(fields) > 1 else ""
         return Condition(
@@ -91,7 +96,7 @@ def _build_exposure_conditions(context: ProbeContext, domain: str, exposed: Sequ
             severity,
             context.now_ms,
             f"a revoked controller could read secret {field[:80]} in {resource[:160]}{others}; {advice}",
-            f"souverixctl get secrets --exposed --domain {domain}",
+            f"souverixctl get secrets {'--exposed ' if is_listed else ''}--domain {domain}",
             must_be_fixed=fields is fields_in_use,
         )
 
@@ -101,7 +106,7 @@ def _build_exposure_conditions(context: ProbeContext, domain: str, exposed: Sequ
         condition = build(
             removed_fields,
             Severity.MEDIUM,
-            "the values were removed but may still be valid, so disable them and acknowledge this item",
+            "the values were removed or replaced but may still be valid, so disable them and acknowledge this item",
         )
         mark = read_mark(state, condition, item_id(condition.cause))
         if mark is None or mark.body().state != attention_pb2.ATTENTION_STATE_ACKNOWLEDGED:
