@@ -52,6 +52,7 @@ from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.drift_onset import get_step_times_ms
 from controller.fleet.twin.measurements import clear_measurements, hash_report, is_measured, remove_invalid_measurements
 from controller.fleet.twin.node import NODE_ASPECTS, LocatedNode, has_unconfirmed_writes
+from controller.fleet.twin.secret_files import iter_exposed_files
 from controller.fleet.twin.value_limits import DomainLimits, LimitResults
 from controller.readmodel.column_types import (
     NEVER,
@@ -93,7 +94,7 @@ from souverix.internal.v1 import records_pb2
 from souverix.v1 import node_pb2, observation_pb2
 
 #: Increment this whenever the same records produce a different summary, for example when the drift rules change.
-SUMMARY_VERSION = 25
+SUMMARY_VERSION = 26
 
 #: Clock skew is clamped to this value (68 years) to fit its column.
 MAX_AHEAD_S = 2**31 - 1
@@ -232,6 +233,8 @@ class NodeSummary(NamedTuple):
     component_activity: ComponentActivity = ComponentActivity()
     #: True if the node has rejected a release and has not accepted one since.
     release_rejected: bool = False
+    #: True if a file that contains a secret is not known to be private.
+    exposes_secrets: bool = False
     #: The next four fields mirror `TrustEvidence`.
     doubts: UInt32 = 0
     key_storage: Annotated[EnumNumber, Field("trust.key_storage", "keys")] = 0
@@ -548,6 +551,7 @@ def _derive_component_fields(bodies: Bodies) -> dict[str, Any]:
                 fields["update_outcome"] = UpdateOutcome.STUCK.value
             elif not latest_states.isdisjoint(UNSUCCESSFUL_STATES):
                 fields["update_outcome"] = UpdateOutcome.UNSUCCESSFUL.value
+            fields["exposes_secrets"] = any(iter_exposed_files(actual))
             fields["release_rejected"] = any(
                 component.verification.HasField("rejected") for component in actual.components
             )

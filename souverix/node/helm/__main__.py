@@ -79,6 +79,8 @@ class Updater:
         if self._new_config:
             # No other user needs the values, and `files` preserves the private mode of this file.
             (self._secret_dir or self._directory).joinpath("config.json.new").write_bytes(b"")
+        if self._config.exists():  # It may have been created by hand.
+            self._config.chmod(0o600)
         _run_files(verb, RESTART=shlex.join([str(_UPDATERS_DIR / "helm"), "install", verb]))
 
     def _install(self, *, is_rollback: bool) -> None:

@@ -133,7 +133,7 @@ class ConfigurationStore:
             write_durably(tmpfs_directory / file.name, plaintext.encode(), private=True)
             replace_with_symlink(file, tmpfs_directory / file.name)
             return
-        write_durably(file, plaintext.encode())
+        write_durably(file, plaintext.encode(), private=has_secrets)
         if tmpfs_directory is not None:
             (tmpfs_directory / file.name).unlink(missing_ok=True)
 

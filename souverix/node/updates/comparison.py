@@ -98,6 +98,7 @@ def new_update(target: Target, record: ComponentRecord, now_us: int) -> Update:
         reinstalls=measurement.version == target.version and measurement.needs_content(target),
         was_unhealthy=measurement.health in ("degraded", "failed") and not previous_target.is_empty,
         was_failed=measurement.health == "failed",
+        previously_exposed=measurement.exposed_files,
         start_us=now_us,
         change_us=now_us,
     )
@@ -158,7 +159,10 @@ def describe_difference(measured: Measurement, update: Update) -> str:
         return file_difference or "the desired configuration is not in effect"
     if not is_health_acceptable(measured, update):
         result = "failed" if measured.health == "failed" else f"reports {measured.health}"
-        return f"health check {result}: {measured.reason or 'no reason given'}"
+        problem = f"health check {result}: {measured.reason or 'no reason given'}"
+        if update.previously_exposed and measured.exposed_files == ():
+            problem += f"; {update.previously_exposed[0]} is no longer world-readable, so check its group"
+        return problem
     return ""
 
 

@@ -239,6 +239,9 @@ class Measurement:
     values: dict[str, str] = field(default_factory=dict)
     #: None if the component has no templates.
     files: MeasuredFiles | None = None
+    #: The absolute paths of the world-readable files that contain secrets. None if the configuration has no secrets, or
+    #: if the updater service is of release 0.1.0.
+    exposed_files: tuple[str, ...] | None = None
 
     def matches(self, target: Target) -> bool:
         """Returns whether both the release and the configuration match the target."""
@@ -304,6 +307,8 @@ class Update:
     is_interrupted: bool = False
     #: The node labels that the update's templates can read.
     label_names: tuple[str, ...] = ()
+    #: `Measurement.exposed_files` before the update.
+    previously_exposed: tuple[str, ...] | None = None
 
     def has_same_labels(self, target: Target) -> bool:
         """Returns whether `target` has the same values for the labels that this update's templates read."""

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import secrets
+import stat
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import cache
@@ -149,6 +150,14 @@ class UpdaterRunner:
             return replace(measurement, values=measurement.values | {"secrets_on_disk": str(file)})
         return measurement
 
+    def _list_exposed_files(self, config_file: Path | None, files: ConfigFiles | None) -> tuple[str, ...]:
+        """Returns the world-readable files of a component whose configuration contains secrets."""
+        paths = files.list_private_files() if files else []
+        # No other user can enter the updater's own directory.
+        if config_file and not config_file.is_relative_to(self._work.updater_directory()):
+            paths.append(config_file)
+        return tuple(sorted(str(path) for path in paths if _is_world_readable(path)))
+
     def measure(self, expected: Target, target: Target, record: ComponentRecord) -> Measurement | None:
         """Inspects the component, whose expected state is `expected`. Returns None and sets `problem` on failure."""
         result = self._run_verb("inspect", target, record.update, INSPECT_TIMEOUT_S)
@@ -163,7 +172,9 @@ class UpdaterRunner:
                 self._move_secrets(secret_file, files)
                 if files:
                     inspection = files.measure(inspection, result.release_directory, record)
-                measurement = self._flag_secrets_on_disk(replace(inspection, config=config), secret_file)
+                exposed_files = self._list_exposed_files(secret_file, files) if PREFIX in config else None
+                inspection = replace(inspection, config=config, exposed_files=exposed_files)
+                measurement = self._flag_secrets_on_disk(inspection, secret_file)
                 problem = ""
             except (ValueError, SecretUnreadable) as error:
                 problem = str(error)
@@ -284,6 +295,7 @@ class UpdaterRunner:
 
     def _write_files(self, desired_target: Target, update: Update, extra_env: dict[str, str]) -> CallResult:
         """Writes the configuration files for `apply` or `rollback`, and adds the related variables to `extra_env`."""
+        is_private, result = _must_be_private(desired_target, update), CallResult(0, "")
         try:
             if files := self._get_config_files():
                 if update.state is UpdateState.APPLYING:
@@ -292,10 +304,12 @@ class UpdaterRunner:
                     may_keep_running = not update.changes_release and self._is_as_healthy_as_before(update)
                     variables = files.restore(desired_target.generation)
                     extra_env |= variables if may_keep_running else {}
-                extra_env["SOUVERIX_CONFIG_PRIVATE"] = "1" if files.is_private else "0"
+                is_private |= files.is_private
         except (OSError, ValueError) as error:
-            return error_to_result(error)
-        return CallResult(0, "")
+            result = error_to_result(error)
+        if not update.target.is_restart:
+            extra_env["SOUVERIX_CONFIG_PRIVATE"] = "1" if is_private else "0"
+        return result
 
     def _is_as_healthy_as_before(self, update: Update) -> bool:
         """Inspects the component, and returns whether `update` has left its health intact."""
@@ -374,3 +388,19 @@ class UpdaterRunner:
             # Not masked, because a short secret could match part of a version or path.
             return result
         return replace(result, output=self._secrets.mask(result.output))
+
+
+def _must_be_private(desired_target: Target, update: Update) -> bool:
+    """Returns whether a verb must leave the configuration unreadable to other users.
+
+    A rollback restores the previous access even to a secret, because the update may have failed for lack of it.
+    """
+    if update.state is UpdateState.ROLLING_BACK:
+        return update.previously_exposed == ()
+    return PREFIX in (desired_target.config or update.previous.config)
+
+
+def _is_world_readable(path: Path) -> bool:
+    with contextlib.suppress(OSError):
+        return bool(path.stat().st_mode & stat.S_IROTH)
+    return False

@@ -599,6 +599,8 @@ def _fill_component_state(component: node_pb2.ComponentState, record: ComponentR
             component.files.changed_paths.extend(files.paths if files.is_stale else files.changed_paths)
             component.files.label_names.extend(files.label_names)
             component.files.labels.update(files.labels)
+        if measurement.exposed_files is not None:
+            component.secret_files.CopyFrom(node_pb2.SecretFiles(exposed_paths=measurement.exposed_files))
         if measurement.config:
             component.configuration.CopyFrom(document_to_struct(json.loads(measurement.config)))
             component.config_hash = sha256_digest(measurement.config.encode())

@@ -220,6 +220,10 @@ class ConfigFiles:
         """Whether the active files were rendered from a configuration that contains secrets."""
         return self._journal.current.is_private
 
+    def list_private_files(self) -> list[Path]:
+        """Returns the active files if they were rendered from a configuration that contains secrets."""
+        return [self._directory.path / path for path in self._journal.current.files if self.is_private]
+
     def _choose_reload(self, sources: TemplateSources, generation: _Generation, update: Update) -> str:
         """Returns the shell command that puts a generation into effect, or an empty string to restart the component."""
         # Check both the journal and the disk, because the component may or may not have loaded a manual edit.

@@ -80,6 +80,16 @@ def test_update_and_rollback(updater: Updater, workdir: Path, old: Target) -> No
     assert updater.inspect()["health"] == "ok"
 
 
+def test_a_private_configuration_stays_readable_for_the_units_user(updater: Updater, workdir: Path) -> None:
+    program = "/bin/sh -c 'cat config.json && exec sleep infinity'\nUser=nobody"
+    updater.environment["SOUVERIX_CONFIG_PRIVATE"] = "1"
+
+    updater.do("stage", "apply", target=release(workdir, "2.0", program))
+
+    status = (workdir / "config.json").stat()
+    assert (status.st_mode & 0o777, status.st_gid) == (0o640, 65534)
+
+
 def test_custom_health_check_supplements_the_unit_state(updater: Updater) -> None:
     updater.environment["CHECK"] = "echo no answer; false"
     assert updater.inspect()["health"] == "failed"

@@ -22,6 +22,7 @@ from controller.features.attention.checks.lifecycle import (
     UPDATE_STUCK,
     WIPE_NOT_CONFIRMED,
 )
+from controller.features.attention.checks.secret_files import SECRET_FILE_EXPOSED
 from controller.features.attention.checks.trust import (
     ATTESTATION_FAILED,
     ATTESTATION_MISSING,
@@ -161,6 +162,28 @@ def test_new_or_healthy_node_has_no_conditions(node: Node) -> None:
     node.enter(LifecycleStage.ACTIVE)
     node.report(report_time=timestamp(START_MS))
     assert node.check() == CheckResult()
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"secret_files": {"exposed_paths": ["/opt/a/config.json"]}}, "world-readable in /opt/a/config.json"),
+        ({"secret_files": {}}, None),
+        ({}, "upgrade the agent"),
+        ({"files": {"paths": ["app.conf"]}}, None),
+        ({"is_application": True}, None),
+        ({"is_unmanaged": True}, None),
+        ({"configuration": {"password": "public"}}, None),
+    ],
+)
+def test_secret_file_is_reported_unless_known_to_be_private(
+    node: Node, fields: dict[str, Any], message: str | None
+) -> None:
+    node.report(components=[{"name": "a", "configuration": {"password": "souverix-secret:key:a"}} | fields])
+    if message is None:
+        assert not node.kinds()
+    else:
+        assert message in node.only(SECRET_FILE_EXPOSED).message
 
 
 def test_deleted_or_unknown_node_has_no_conditions(node: Node) -> None:
