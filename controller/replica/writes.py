@@ -109,7 +109,14 @@ class WriteContext(NamedTuple):
     memoized_checks: dict[Hashable, Any] | None = None
 
     def write[B](
-        self, domain: str, subject: str, aspect: Aspect[B], body: B, *, decides: Collection[Path] = ()
+        self,
+        domain: str,
+        subject: str,
+        aspect: Aspect[B],
+        body: B,
+        *,
+        decides: Collection[Path] = (),
+        subtree_target_counts: Sequence[int] = (),
     ) -> Write[B]:
         """Drafts an event, attributed to this request, that sets `aspect` of `subject` in `domain` to `body`.
 
@@ -131,6 +138,7 @@ class WriteContext(NamedTuple):
             unconfirmed=self.unconfirmed,
             provenance=provenance,
             reason=author.get_stored_reason(aspect) if author else "",
+            subtree_target_counts=subtree_target_counts,
             decides=decides,
         )
 

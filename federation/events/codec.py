@@ -324,6 +324,7 @@ def encode_event(
     is_master: bool = True,
     provenance: event_pb2.Provenance | None = None,
     reason: str = "",
+    subtree_target_counts: Sequence[int] = (),
     stamps: event_pb2.FieldStamps | None = None,
     has_overruled: bool = False,
 ) -> bytes:
@@ -353,6 +354,8 @@ def encode_event(
         header.provenance.CopyFrom(provenance)
     if reason:
         header.reason = reason
+    if subtree_target_counts:
+        header.subtree_target_counts.extend(subtree_target_counts)
     if stamps is not None:
         header.stamps.CopyFrom(stamps)
         header.has_overruled = has_overruled

@@ -258,6 +258,7 @@ class Proposal:
         last_write_wins: bool | None = None,
         provenance: event_pb2.Provenance | None = None,
         reason: str = "",
+        subtree_target_counts: Sequence[int] = (),
         decides: Collection[Path] = (),
     ) -> Write[B]:
         """Stages an event and returns it. By default it supersedes the key's values, unless the aspect is grow-only.
@@ -280,6 +281,7 @@ class Proposal:
             provenance: The manual changes in `body`, if the resource is managed as a file. An authority record
                 keeps its previous provenance by default, because joins and transfers do not change its settings.
             reason: The principal's reason, if viewers of the resource need it.
+            subtree_target_counts: For a command, as in `Event`.
             decides: The paths under which contested fields count as changed even if their values stay the same.
 
         Raises:
@@ -331,6 +333,7 @@ class Proposal:
             is_master=self.state.authority.is_master_of_record(self._origin.controller, domain),
             provenance=provenance,
             reason=reason,
+            subtree_target_counts=subtree_target_counts,
             stamps=stamps,
             has_overruled=has_overruled,
         )

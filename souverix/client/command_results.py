@@ -113,7 +113,9 @@ class CommandProgress:
 
     @property
     def is_over(self) -> bool:
-        """Whether this controller has no more results to report."""
+        """Whether this controller has no more results to report, or cannot tell whether more will come."""
+        if self._command.has_unknown_targets and self._is_listed and not self.remaining_count:
+            return True
         return self._is_done or len(self._finished) >= self._command.target_count
 
     @property
@@ -147,6 +149,14 @@ class CommandProgress:
 def count_visible_targets(command: command_pb2.Command) -> int:
     """Returns the number of a command's targets whose results the caller can read at this controller."""
     return command.target_count - command.hidden_target_count
+
+
+def describe_unknown_targets(command: command_pb2.Command) -> str:
+    """Explains `Command.has_unknown_targets`."""
+    return (
+        f"this controller cannot tell whether it has received all targets in its subtree; check the whole command at "
+        f"{command.issuing_controller}"
+    )
 
 
 def format_nodes(nodes: Collection[str], limit: int = MAX_NAMED_NODES) -> str:

@@ -1,6 +1,8 @@
 """Interrupts the transfer of a sync backlog."""
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import pytest
 
@@ -20,19 +22,29 @@ def use_small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(importer, "MAX_PROPOSALS_IN_FLIGHT", 1)
 
 
-def sync_until_withdrawal(sites: Sites, zone: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Connects a disconnected zone, and cuts its link at the first event that contains the word "mistake"."""
+@contextmanager
+def lose_frames(monkeypatch: pytest.MonkeyPatch, receiver: Controller, word: str) -> Iterator[asyncio.Event]:
+    """Stalls a controller's uplink at the first frame that contains `word`, and yields an event that says when.
+
+    Partition the controller before the block ends.
+    """
     ingest, has_stalled = SessionDriver._ingest, asyncio.Event()  # noqa: SLF001 wrapped below
 
     async def stall(self: SessionDriver, effect: Ingest) -> None:
-        is_cut_link = self.session.scope.own_domain == zone.name and not self.is_child
-        if is_cut_link and (has_stalled.is_set() or "mistake" in str(effect.batches)):
+        is_cut_link = self.session.scope.own_domain == receiver.name and not self.is_child
+        if is_cut_link and (has_stalled.is_set() or word in str(effect.batches)):
             has_stalled.set()
             await asyncio.Event().wait()
         await ingest(self, effect)
 
     with monkeypatch.context() as patch:
         patch.setattr(SessionDriver, "_ingest", stall)
+        yield has_stalled
+
+
+def sync_until_withdrawal(sites: Sites, zone: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Connects a disconnected zone, and cuts its link at the first event that contains the word "mistake"."""
+    with lose_frames(monkeypatch, zone, "mistake") as has_stalled:
         sites.fleet.heal(zone)
         sites.wait_until(has_stalled.is_set, step_s=1)
         sites.wait(1)

@@ -31,7 +31,7 @@ from controller.fleet.commands.messages import (
     list_targets,
 )
 from controller.fleet.commands.rejections import read_key_resets
-from controller.fleet.commands.targets import resolve_targets
+from controller.fleet.commands.targets import count_subtree_targets, resolve_targets
 from controller.fleet.gate.rules import Gate
 from controller.fleet.resource import JOB_KIND
 from controller.fleet.state_view import StateView
@@ -131,11 +131,12 @@ class CommandService(ServicePart):
                 # Commands are retained longer than request IDs, so check a retry against the stored command.
                 require_same_request(existing_write.request_digest, request.request_id, context.request_digest)
                 return
+            counts = count_subtree_targets(self._state.authority, nodes_by_domain)
             for domain, record in records.items():
                 if request.override_constraints:
                     authorizer = self._replica.authorizer
                     record.override_domain = authorizer.find_highest_domain_with_role(OVERRIDING_ROLE, caller, domain)
-                context.write(domain, subject, COMMAND, record)
+                context.write(domain, subject, COMMAND, record, subtree_target_counts=counts[domain])
             if request.override_constraints:
                 audit_override(context, caller, records, subject, request.override_constraints)
 
@@ -336,7 +337,7 @@ class CommandService(ServicePart):
                 if event.item:
                     reply.behind_air_gap = is_behind_air_gap(self._state, view.get_domain(event.item))
                 has_sent_initial = has_sent_initial or not event.item
-                reply.done = has_sent_initial and len(finished_nodes) >= view.target_count
+                reply.done = has_sent_initial and view.is_done(len(finished_nodes))
                 yield reply
                 if reply.done:
                     return
@@ -434,12 +435,13 @@ class _DeliveryView:
         self._permissions_version = replica.authorizer.version
         # Decided once per domain, so that no item disappears during the watch.
         self._visibility: dict[str, bool] = {}
-        #: The number of targets that are not hidden, as of the last call to `items`.
-        self.target_count = 0
+        #: The result of `count_awaited_targets`, as of the last call to `items`.
+        self._awaited_count: int | None = None
 
     def items(self) -> Iterable[str]:
         """Returns the IDs of the target nodes that this controller knows and the caller may read."""
-        records = {domain: write.body() for domain, write in iter_command_records(self._state, self._command_id)}
+        writes = dict(iter_command_records(self._state, self._command_id))
+        records = {domain: write.body() for domain, write in writes.items()}
         self._visibility |= {domain: self._can_read(domain) for domain in records.keys() - self._visibility.keys()}
         self._targets = {
             node: DeliveryTarget(domain, self._command_id, node)
@@ -447,8 +449,12 @@ class _DeliveryView:
             if self._visibility[domain]
             for node in record.nodes
         }
-        self.target_count = len(self._targets) + count_awaited_targets(self._state, records.values())
+        self._awaited_count = count_awaited_targets(self._state, writes)
         return sorted(self._targets)
+
+    def is_done(self, finished_count: int) -> bool:
+        """Returns whether that many results are known to cover all targets that are not hidden."""
+        return self._awaited_count == 0 and finished_count >= len(self._targets)
 
     def check_permissions(self) -> None:
         """Raises the `ServiceError` that restarts the watch, if the caller has gained or lost access to a target."""

@@ -2,7 +2,7 @@
 
 import hashlib
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from controller.fleet.commands.cancellations import read_cancellations
@@ -283,20 +283,31 @@ def get_delivery_state(state_view: StateView, key: Key[command_pb2.Delivery]) ->
     return state if state is not None and state in _KNOWN_STATES else command_pb2.DELIVERY_STATE_PENDING
 
 
-def count_awaited_targets(state_view: StateView, records: Collection[records_pb2.CommandRecord]) -> int:
-    """Returns the number of a command's targets that are missing from its known `records`, and are certain to arrive.
+def count_awaited_targets(state_view: StateView, writes: Mapping[str, Write[records_pb2.CommandRecord]]) -> int | None:
+    """Returns the number of a command's targets whose records have yet to arrive, or None if that is unknown.
 
-    Every record travels upstream from the issuing controller, but downstream only towards its own domain. For example,
-    a zone never learns which nodes of another zone the root has targeted.
+    Every record travels upstream from the issuing controller, but a downstream controller receives only those of its
+    own branch. For example, the root targets two zones of a region and a third zone elsewhere. The region can tell a
+    lost frame from the third zone's record only because each record carries the number of targets in the region.
+
+    `writes` are the command's known records, by domain.
     """
-    record = next(iter(records), None)
-    if record is None:
+    records = {domain: write.unchecked_body() for domain, write in writes.items()}
+    if (record := next(iter(records.values()), None)) is None:
+        return 0
+    missing_count = max(0, record.target_count - sum(len(known.nodes) for known in records.values()))
+    if not missing_count:
         return 0
     table = get_authority_table(state_view)
     own_domain = table.find_domain_served_by(committed_state(state_view).controller) or ""
-    if table.find_domain_served_by(record.issuing_controller) in (table.get_path(own_domain) or ())[:-1]:
-        return 0
-    return max(0, record.target_count - sum(len(known.nodes) for known in records))
+    ancestors = (table.get_path(own_domain) or ())[:-1]
+    if table.find_domain_served_by(record.issuing_controller) not in ancestors:
+        return missing_count
+    subtree_domains = records.keys() - ancestors
+    for domain in sorted(subtree_domains):
+        if len(counts := writes[domain].event().subtree_target_counts) > len(ancestors):
+            return max(0, counts[len(ancestors)] - sum(len(records[known].nodes) for known in subtree_domains))
+    return 0 if subtree_domains.issuperset(table.list_subtree(own_domain)) else None
 
 
 def build_command_view(
@@ -320,12 +331,12 @@ def build_command_view(
     if visible_write is None:
         return None
     # A different command may have been issued with the same ID in another subtree.
-    known_records = {
-        domain: candidate.body()
+    known_writes = {
+        domain: candidate
         for domain, candidate in domain_writes
         if candidate.request_digest == visible_write.request_digest
     }
-    records = {domain: known_record for domain, known_record in known_records.items() if can_read(domain)}
+    records = {domain: write.body() for domain, write in known_writes.items() if can_read(domain)}
     subject = get_command_subject(command_id)
     record, principal = visible_write.body(), visible_write.principal
     cancel_keys = [Key(domain, subject, COMMAND_CANCEL) for domain in records]
@@ -336,7 +347,8 @@ def build_command_view(
         for node in domain_record.nodes
     ]
     states = Counter(DeliveryState(get_delivery_state(state_view, key)) for key in delivery_keys)
-    states[DeliveryState.PENDING] += count_awaited_targets(state_view, known_records.values())
+    awaited_count = count_awaited_targets(state_view, known_writes)
+    states[DeliveryState.PENDING] += awaited_count or 0
     finished_count = sum(states[state] for state in TERMINAL_STATES)
     view = command_pb2.Command(
         name=subject,
@@ -351,7 +363,8 @@ def build_command_view(
         target_count=record.target_count,
         finished_target_count=finished_count,
         hidden_target_count=max(0, record.target_count - states.total()),
-        done=finished_count == states.total(),
+        has_unknown_targets=awaited_count is None,
+        done=awaited_count is not None and finished_count == states.total(),
         reason=record.reason,
         override_constraints=record.override_constraints,
         etag=_compute_etag(state_view, [*cancel_keys, *delivery_keys]),

@@ -1,6 +1,7 @@
 """Finds the target nodes of a command, and the controller that delivers to them."""
 
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
 
 from controller.fleet.node_flags import IS_HOME
 from controller.fleet.state_view import exists, find_node_placement, summarize_names
@@ -53,6 +54,19 @@ def resolve_targets(
         if delivering_controller(state.authority, domain) is None:
             raise DomainOutOfScope(f"cannot deliver the command: domain {domain} has no controller", domain=domain)
     return nodes_by_domain
+
+
+def count_subtree_targets(
+    table: AuthorityTable, nodes_by_domain: Mapping[str, Collection[str]]
+) -> dict[str, list[int]]:
+    """Returns `Event.subtree_target_counts` for each domain that has targets."""
+    if len(nodes_by_domain) == 1:
+        return {domain: [] for domain in nodes_by_domain}
+    paths = {domain: table.get_path(domain) or () for domain in nodes_by_domain}
+    totals = Counter[str]()
+    for domain, nodes in nodes_by_domain.items():
+        totals.update(dict.fromkeys(paths[domain], len(nodes)))
+    return {domain: [totals[ancestor] for ancestor in path] for domain, path in paths.items()}
 
 
 def check_target_count(total: int) -> None:

@@ -14,7 +14,7 @@ from souverix.cli.output.table import Abridged, Key
 from souverix.cli.results import build_status_cell
 from souverix.cli.session import Session
 from souverix.client import ApiError, CommandResult
-from souverix.client.command_results import CommandProgress, format_nodes
+from souverix.client.command_results import CommandProgress, describe_unknown_targets, format_nodes
 from souverix.client.errors import ClientError, WaitedTooLong
 from souverix.formatting import enum_field_name, format_count, format_duration, format_size
 from souverix.scripts import MAX_TIMEOUT_S
@@ -200,6 +200,8 @@ def note_hidden_targets(output: Output, command: command_pb2.Command) -> None:
             f"not shown: {format_count(command.hidden_target_count, 'target')} in other domains; a user with access to "
             f"those domains can read all results at {command.issuing_controller}"
         )
+    if command.has_unknown_targets:
+        output.warn(describe_unknown_targets(command))
 
 
 def follow_results(

@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -29,7 +29,12 @@ from souverix.cli.results import Columns, format_due_time, present_details, pres
 from souverix.cli.session import Session, Verbs
 from souverix.cli.waiting import add_wait, check_fields
 from souverix.client import Client, CommandResult
-from souverix.client.command_results import count_visible_targets, format_nodes
+from souverix.client.command_results import (
+    CommandProgress,
+    count_visible_targets,
+    describe_unknown_targets,
+    format_nodes,
+)
 from souverix.client.errors import BadInput, ClientError
 from souverix.command_reasons import INTERRUPTED
 from souverix.formatting import enum_field_name, format_count, format_exact_duration, format_whole_duration
@@ -140,6 +145,8 @@ def _check_wait_conditions(client: Client, name: str, conditions: Sequence[str])
     """
     unmet_conditions = check_fields(COMMANDS, client, name, conditions)
     command = client.call(command_pb2.GetCommandRequest(name=name)).command
+    if unmet_conditions and command.has_unknown_targets:
+        return f"{unmet_conditions}: {describe_unknown_targets(command)}"
     if unmet_conditions:
         return format_delivery_delay(command.waits[0]) if command.waits else unmet_conditions
     is_final = command.done and not command.deliveries.indeterminate
@@ -463,11 +470,20 @@ def describe_command(session: Session, name: str) -> None:
 def _watch_command(session: Session, name: str) -> None:
     command = _fetch_command(session, name)
     print_delivery_delays(session, command)
-    replies = session.connection.watch(command_pb2.WatchDeliveriesRequest(name=name))
-    listing.print_changes(session, replies, DELIVERY_COLUMNS)
+    listing.print_changes(session, _watch_until_over(session, command), DELIVERY_COLUMNS)
     command = _fetch_command(session, name)
     note_hidden_targets(session.output, command)
     _require_success(command)
+
+
+def _watch_until_over(session: Session, command: command_pb2.Command) -> Iterator[command_pb2.WatchDeliveriesResponse]:
+    """Yields the replies of a watch, which the controller would never end for a command with unknown targets."""
+    progress = CommandProgress(command)
+    for reply in session.connection.watch(command_pb2.WatchDeliveriesRequest(name=command.name)):
+        yield reply
+        progress.update(reply)
+        if command.has_unknown_targets and progress.is_over:
+            return
 
 
 def _fetch_command(session: Session, name: str) -> command_pb2.Command:
