@@ -34,17 +34,18 @@ class WriteArrivalWaiter:
         receipts = [receipt for receipt in _iter_receipts(reply) if receipt.positions]
         if not receipts:
             return response
-        positions = _find_highest_sequences(receipts)
         # Reserve 10% of the remaining time for delivering the response.
         timeout_s = MAX_WAIT_S if remaining_s is None else min(MAX_WAIT_S, remaining_s * 0.9)
-        if await self._wait(positions, timeout_s):
+        if await self.wait_for_receipts(receipts, timeout_s):
             return response
         for receipt in receipts:
             receipt.arrival_pending = True
         encoded: bytes = reply.SerializeToString()
         return encoded
 
-    async def _wait(self, positions: Mapping[StreamId, int], timeout_s: float) -> bool:
+    async def wait_for_receipts(self, receipts: list[receipt_pb2.WriteReceipt], timeout_s: float) -> bool:
+        """Waits until the positions in `receipts` are applied locally. Returns False on timeout."""
+        positions = _find_highest_sequences(receipts)
         if self._are_applied(positions):
             return True
         arrival_event = asyncio.Event()

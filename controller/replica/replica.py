@@ -43,6 +43,7 @@ from controller.replica.durability import DurabilityTracker
 from controller.replica.journal import Journal, RebuildRequired
 from controller.replica.leader_hint import LeaderHint, get_candidate_name
 from controller.replica.log_freshness import POLL_INTERVAL_S, LogFreshness
+from controller.replica.read_barrier import await_master_writes
 from controller.replica.read_your_writes import WriteArrivalWaiter
 from controller.replica.retrying_commits import (
     RETRY_S,
@@ -182,6 +183,7 @@ class Replica:
         self.build_listeners: list[Callable[[], None]] = []
         #: Called after this replica has become the leader.
         self.election_listeners: list[Callable[[], None]] = []
+        self._arrivals = WriteArrivalWaiter(self.state, self.changes)
         self.writer = Writer(
             self.state,
             self.journal,
@@ -191,7 +193,7 @@ class Replica:
             self.read_commits,
             telemetry,
             self.authorizer,
-            WriteArrivalWaiter(self.state, self.changes),
+            self._arrivals,
             lambda: self.controller_build,
         )
         #: Identifies the log; set once the log is open.
@@ -229,6 +231,16 @@ class Replica:
     def require_leader(self) -> None:
         """Raises `JournalClosed` unless this replica is the leader."""
         self.journal()
+
+    async def catch_up_with_master(self, domain: str) -> None:
+        """Waits for all writes that a domain's master-of-record has made so far.
+
+        Raises `ServiceError` if they do not arrive, and `JournalClosed` on a standby, which has no links to ask.
+        """
+        record = self.state.authority.records.get(domain)
+        if record is not None and record.master_of_record not in ("", self.config.controller.id):
+            self.require_leader()
+            await await_master_writes(self._forwarder, self._arrivals, self.identity, record.master_of_record, domain)
 
     @property
     def is_leader(self) -> bool:

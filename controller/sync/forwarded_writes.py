@@ -13,6 +13,7 @@ import grpc
 from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied, ForwardedStatus, NoRoute, ServiceError
 from controller.errors.status import error_to_status
+from controller.replica.read_barrier import READ_POSITION, read_position
 from controller.replica.replica import Replica
 from controller.sync.driver import SessionDriver
 from federation.state.lockout import lockout_message
@@ -198,7 +199,10 @@ class WriteForwarder:
         self._active_request_counts[driver] += 1
         try:
             await self._admit(driver, forward, caller)
-            if forward.to_controller == self._replica.config.controller.id:
+            is_local = forward.to_controller == self._replica.config.controller.id
+            if is_local and forward.method == READ_POSITION:
+                reply.response = read_position(self._replica.state, self._replica.identity, forward.request, caller)
+            elif is_local:
                 response = await self._local.execute(forward.method, forward.request, caller)
                 if len(response) > MAX_FORWARD_BYTES:
                     raise ServiceError(

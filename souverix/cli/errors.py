@@ -43,7 +43,7 @@ class AuditLogIncomplete(ClientError):
 
 
 class RolloutStopped(ClientError):
-    """The rollout that a command was waiting for is paused, aborted or expired."""
+    """The rollout that a command was waiting for is paused, aborted, blocked or expired."""
 
     exit_code = ExitCode.STOPPED
 

@@ -26,7 +26,7 @@ class ExitCode(IntEnum):
     NOT_INTACT = 8, "integrity verification failed"
     DIFFERENT = 9, "the live configuration differs from the files"
     INCOMPLETE = 10, "audit entries were lost in a restore"
-    STOPPED = 11, "a rollout or job is paused, aborted or expired"
+    STOPPED = 11, "a rollout or job is paused, aborted, blocked or expired"
     MANUAL_CHANGE = 12, "`apply` kept a manual change, and applied everything else"
     QUEUED = 13, "a command is queued for air-gapped nodes, and succeeded on all others"
     HIDDEN = 14, "the resources match the files, but an unmanaged policy or override hides their values"

@@ -15,7 +15,7 @@ from souverix.cli.output.times import duration_seconds
 from souverix.cli.resources import Resource
 from souverix.cli.session import Session
 from souverix.client import Client, Context, StatusCode
-from souverix.client.errors import ApiError, BadInput, WaitedTooLong
+from souverix.client.errors import POLICIES_NOT_CURRENT, ApiError, BadInput, WaitedTooLong
 from souverix.field_paths import unquote_path
 from souverix.formatting import enum_name, format_duration
 from souverix.settings.options import option
@@ -132,13 +132,15 @@ def _wait(
     with Client(context) as client:
         while True:
             try:
-                mismatch = check(client, name, () if for_deletion else conditions)
+                mismatch = _run_check(session, client, check, name, () if for_deletion else conditions)
                 mismatch = mismatch or ("it still exists" if for_deletion else "")
             except ApiError as error:
                 if error.code is StatusCode.NOT_FOUND:
                     mismatch = "" if for_deletion else "not found"
                 elif error.code in _TRANSIENT_CODES:
-                    mismatch = f"its state is unknown: {error.message}"
+                    # The advice after the semicolon is to allow stale reads, which a wait never does.
+                    cause = error.message.partition("; ")[0] if error.reason == "NOT_CURRENT" else error.message
+                    mismatch = f"its state is unknown: {cause}"
                 else:
                     raise
             if not mismatch:
@@ -153,6 +155,24 @@ def _wait(
                 session.output.note(f"waiting for {subject}: {mismatch}")
                 reported_state = state
             time.sleep(min(POLL_INTERVAL_S, remaining_s))
+
+
+def _run_check(session: Session, client: Client, check: ConditionCheck, name: str, conditions: Sequence[str]) -> str:
+    """Runs a check, for which the resource's own data must be current, but inherited policies need not be.
+
+    A disconnected controller keeps applying the policies that it has, so they are the desired state of its subtree.
+    """
+    try:
+        return check(client, name, conditions)
+    except ApiError as error:
+        if error.reason != POLICIES_NOT_CURRENT:
+            raise
+        unreachable_domain = error.metadata["domain"]
+    with Client(replace(client.context, current=False)) as last_known_client:
+        mismatch = check(last_known_client, name, conditions)
+    if not mismatch:
+        session.output.warn(f"{unreachable_domain} is unreachable, so its last known policies were used")
+    return mismatch
 
 
 class _Comparison:

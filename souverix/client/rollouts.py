@@ -82,10 +82,11 @@ def is_job(rollout: rollout_pb2.Rollout) -> bool:
 
 
 def is_rollout_idle(rollout: rollout_pb2.Rollout) -> bool:
-    """Returns whether a rollout has finished, is paused, or has rolled back all available nodes."""
+    """Returns whether a rollout has finished, is paused or blocked, or has rolled back all available nodes."""
     if rollout.state == rollout_pb2.ROLLOUT_STATE_ABORTED and not is_job(rollout):
         return bool(rollout.waves) and not any(wave.ready or wave.updating or wave.soaking for wave in rollout.waves)
-    return rollout.state == rollout_pb2.ROLLOUT_STATE_COMPLETED or is_rollout_stopped(rollout)
+    has_ended = rollout.state in (rollout_pb2.ROLLOUT_STATE_COMPLETED, rollout_pb2.ROLLOUT_STATE_BLOCKED)
+    return has_ended or is_rollout_stopped(rollout)
 
 
 def is_rollout_stopped(rollout: rollout_pb2.Rollout | rollout_pb2.RolloutSite) -> bool:

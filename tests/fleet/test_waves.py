@@ -184,7 +184,7 @@ def test_a_new_node_that_rolls_back_does_not_count_as_updated(sites: Sites) -> N
 def test_a_node_without_the_component_does_not_count_as_updated(sites: Sites) -> None:
     sites.add_node("n1")
     sites.ctl("create policy global/typo --version sipp=2.0 --max-unavailable 1 --yes")
-    sites.wait_until(lambda: sites.get_state("global/typo") == "COMPLETED")
+    sites.wait_until(lambda: sites.get_state("global/typo") == "BLOCKED")
 
     status = sites.ctl("rollout status global/typo")
 
@@ -273,7 +273,8 @@ def test_an_undo_withdraws_the_pending_update_of_a_borrowed_canary(sites: Sites,
     sites.ctl("rollout undo global/sip --yes")
     sites.wait(5)
     canary.is_downloading = False
-    sites.wait_until(lambda: sites.get_state() == "COMPLETED", step_s=10)
+    # A safety check withholds a configuration whose component no longer has a declared version.
+    sites.wait_until(lambda: sites.get_state() == ("COMPLETED" if earlier_version else "BLOCKED"), step_s=10)
 
     assert "2.0" not in canary.versions
 

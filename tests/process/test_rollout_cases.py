@@ -188,7 +188,7 @@ def test_undo_does_not_roll_back_an_irreversible_release(site: AgentSite) -> Non
     rollout = site.roll_out("app", *TO_2)
     rollout.wait_for_state("COMPLETED", succeeded=1)
 
-    rollout.undo().wait_for_state("COMPLETED", blocked=1)
+    rollout.undo().wait_for_state("BLOCKED", blocked=1)
     assert "it migrates the database" in rollout.do("status")
     apply_desired(site, node)
     assert node.starts() == ["app 2.0"]

@@ -11,11 +11,11 @@ from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
 from controller.auth.scope import find_root_domain
 from controller.features.rollouts.access import find_own_site, has_nodes, resolve_domain_rollout
+from controller.features.rollouts.completion import awaits_reports, confirm_completion
 from controller.features.rollouts.counts import UNFINISHED, count_nodes
 from controller.features.rollouts.nodes import RolloutNodes
 from controller.features.rollouts.rollout import owner_rollout_for_key, read_rollout
 from controller.features.rollouts.status import build_rollout_status, parse_domain_rollout_name
-from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.fleet.revisions.history import HISTORY_COLLECTIONS
 from controller.fleet.revisions.sites import find_site, list_connected_subtree
 from controller.fleet.rollouts.domain_rollouts import (
@@ -41,14 +41,13 @@ from federation.events.aspects import DOMAIN_SPEC
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
-from souverix.formatting import format_count
-from souverix.internal.v1.assignment_pb2 import NodePolicyStatuses
 from souverix.v1 import reads_pb2, rollout_pb2
 
 #: Sort ranks for `active_first`. Running and new rollouts have rank 0.
 _RANKS: Final = {
     rollout_pb2.ROLLOUT_STATE_PAUSED: 1,
     rollout_pb2.ROLLOUT_STATE_WAITING: 1,
+    rollout_pb2.ROLLOUT_STATE_BLOCKED: 1,
     rollout_pb2.ROLLOUT_STATE_TAIL: 2,
     rollout_pb2.ROLLOUT_STATE_COMPLETED: 3,
     rollout_pb2.ROLLOUT_STATE_ABORTED: 3,
@@ -64,6 +63,8 @@ class RolloutMethods(ServicePart):
     ) -> rollout_pb2.GetRolloutResponse:
         """Returns a rollout, or one domain's share of it. Raises `InvalidField` or `NotFound`."""
         domain_rollout = await resolve_readable_rollout(self._replica, request, caller)
+        if caller.requires_current and not find_own_site(self._replica, domain_rollout.owner):
+            await self._replica.catch_up_with_master(domain_rollout.owner)
         status = await require_rollout_status(self._replica, domain_rollout)
         return rollout_pb2.GetRolloutResponse(rollout=status)
 
@@ -81,6 +82,9 @@ class RolloutMethods(ServicePart):
         for domain_rollout in domain_rollouts:
             status = _get_status_with_freshness(state, domain_rollout, freshness)
             if status is not None and _is_listed(state, domain_rollout, status):
+                if awaits_reports(status):
+                    await self._replica.nodes.catch_up()
+                    confirm_completion(self._replica, domain_rollout, status)
                 statuses_by_sort_key[_get_active_first_key(status) if request.active_first else status.name] = status
             await asyncio.sleep(0)
         reply: rollout_pb2.ListRolloutsResponse = paginate(
@@ -95,9 +99,9 @@ class RolloutMethods(ServicePart):
         replica = self._replica
         _default_to_own_site(replica, request, caller)
         scope = DomainScope(replica, request, caller, include_deleted=bool(request.resume_token))
-        view = _RolloutWatchView(self._state, scope, (scope.roots or ()) if request.include_shares else ())
+        view = _RolloutWatchView(replica, scope, (scope.roots or ()) if request.include_shares else ())
         inputs = SharedInputs((*HISTORY_COLLECTIONS, "jobs", EXCEPTIONS), view.find_dependents)
-        watch = Watch(replica, view, request, shared_inputs=inputs)
+        watch = Watch(replica, view, request, view.poll, shared_inputs=inputs)
         async for watch_event in watch.events(request.resume_token):
             reply = to_watch_response(watch_event, rollout_pb2.WatchRolloutsResponse)
             if reply.deleted and view.is_released(reply.deleted):
@@ -127,40 +131,12 @@ async def require_rollout_status(replica: Replica, domain_rollout: DomainRollout
     name = domain_rollout.share_name
     if (status := _get_status_with_freshness(replica.state, domain_rollout, get_current_freshness(replica))) is None:
         raise NotFound(f"{name} not found on this controller", subject=name, domain=domain_rollout.domain)
-    if status.complete and status.waves and not domain_rollout.is_job:
+    if status.complete and not domain_rollout.is_job:
         await replica.nodes.catch_up()
-        if not replica.nodes.has_stale_rows():
+        confirm_completion(replica, domain_rollout, status)
+        if status.waves and not replica.nodes.has_stale_rows():
             _recount(replica, domain_rollout, status)
-    elif status.complete and not (domain_rollout.is_job or status.HasField("strategy")):
-        await replica.nodes.catch_up()
-        if reason := _describe_pending_nodes(replica, domain_rollout):
-            status.state, status.reason = rollout_pb2.ROLLOUT_STATE_TAIL, reason
     return status
-
-
-def _describe_pending_nodes(replica: Replica, domain_rollout: DomainRollout) -> str:
-    """Describes the nodes that have not applied an unstaged policy yet, or returns an empty string if all have.
-
-    Such a policy has no rollout records, so the nodes' reports are the only evidence that it has been delivered.
-    """
-    if replica.nodes.has_stale_rows():
-        return "this controller is still comparing the nodes with their policies"
-    columns = replica.nodes.columns
-    rows = np.flatnonzero(columns.in_domains(set(replica.state.authority.list_subtree(domain_rollout.domain))))
-    codes, statuses = columns.column("policy_statuses", rows), columns.values["policy_statuses"].values
-    pending_codes = [
-        code
-        for code in np.unique(codes).tolist()
-        if domain_rollout.name in NodePolicyStatuses.FromString(statuses[code]).pending_unstaged_policies
-    ]
-    rows = rows[np.isin(codes, pending_codes)]
-    rows = rows[~Snapshot(columns, wall_clock_ms(), {}).in_stages((LifecycleStage.RETIRED,), rows)]
-    if not len(rows):
-        return ""
-    node = columns.ids.get_id(int(rows[0]))
-    return (
-        f"not applied yet on {format_count(len(rows), 'node')}, such as {node}; see `souverixctl describe node {node}`"
-    )
 
 
 def _recount(replica: Replica, domain_rollout: DomainRollout, status: rollout_pb2.Rollout) -> None:
@@ -232,11 +208,23 @@ def _get_active_first_key(status: rollout_pb2.Rollout) -> str:
 class _RolloutWatchView:
     """The rollouts that a watch observes, by name. See `controller.rpc.watches.WatchView`."""
 
-    def __init__(self, state: FederationState, scope: DomainScope, share_domains: Sequence[str]) -> None:
-        self._state, self._scope = state, scope
+    def __init__(self, replica: Replica, scope: DomainScope, share_domains: Sequence[str]) -> None:
+        self._replica, self._state, self._scope = replica, replica.state, scope
         #: The domains whose shares are observed too.
         self._share_domains = share_domains
         self._known_shares: set[DomainRollout] = set()
+        #: The last shown status of each rollout that a node's report can still complete.
+        self._unconfirmed: dict[str, rollout_pb2.Rollout] = {}
+
+    async def poll(self) -> list[str]:
+        """Returns the rollouts whose state the nodes' reports have changed."""
+        changed_items = []
+        for item, shown_status in list(self._unconfirmed.items()):
+            await self._replica.nodes.catch_up()
+            if self.show(item) != shown_status:
+                changed_items.append(item)
+            await asyncio.sleep(0)
+        return changed_items
 
     def items(self) -> list[str]:
         domain_rollouts = _owned_rollouts(self._state, self._scope.domains())
@@ -280,10 +268,16 @@ class _RolloutWatchView:
 
     def show(self, item: str) -> rollout_pb2.Rollout | None:
         domain_rollout = parse_domain_rollout_name(item)
+        self._unconfirmed.pop(item, None)
         if self._scope.hides(domain_rollout.domain):
             return None
         status = build_rollout_status(self._state, domain_rollout)
-        return status if status is not None and _is_listed(self._state, domain_rollout, status) else None
+        if status is None or not _is_listed(self._state, domain_rollout, status):
+            return None
+        confirm_completion(self._replica, domain_rollout, status)
+        if status.complete and status.state in (rollout_pb2.ROLLOUT_STATE_TAIL, rollout_pb2.ROLLOUT_STATE_BLOCKED):
+            self._unconfirmed[item] = status
+        return status
 
     def is_released(self, item: str) -> bool:
         """Returns whether a rollout that is no longer listed has released its change to all nodes."""

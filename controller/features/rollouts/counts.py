@@ -19,6 +19,8 @@ IN_PROGRESS: Final = ("draining", "updating", "soaking")
 ACTIVE: Final = ("ready", *IN_PROGRESS)
 #: The states that keep a rollout from completing.
 UNFINISHED: Final = (*ACTIVE, "deferred", "silent", "stuck")
+#: The states of nodes that are assigned the target, but are not known to run it.
+UNCONFIRMED: Final = ("blocked", "unapplied")
 
 
 def count_nodes(waves: Iterable[Counts], *states: str) -> int:

@@ -12,9 +12,11 @@ from controller.auth.caller import Caller
 from controller.features.nodes.reads import take_node_snapshot
 from controller.features.rollouts.accounts import outstanding_slots
 from controller.features.rollouts.api import require_rollout_status, resolve_readable_rollout
+from controller.features.rollouts.completion import assess_reports
 from controller.features.rollouts.counts import (
     ACTIVE,
     NODE_STATES,
+    UNCONFIRMED,
     Counts,
     count_nodes,
     defer_active_nodes,
@@ -131,6 +133,9 @@ class RolloutReports(ServicePart):
         for report in domain_reports:
             reply.domains.extend(report.budget_usage(remaining_by_site[report.rollout.site]))
         reply.sites.extend(build_site_messages(state, domain_reports[0].rollout))
+        for site in () if domain_rollout.is_job else reply.sites:
+            if site.state == rollout_pb2.ROLLOUT_STATE_COMPLETED and count_nodes([site.nodes], *UNCONFIRMED):
+                site.state, site.reason = assess_reports(self._replica, domain_rollout._replace(domain=site.domain))
         if domain_rollout.is_owner:
             reply.warnings.extend(_iter_missing_components(domain_reports))
         failures = [failure for domain in domain_reports if (failure := domain.get_failure_before_abort())]

@@ -5,9 +5,11 @@ A *share* is a descendant domain's part of a rollout. It has its own resource na
 filters, counts or status messages of other domains.
 """
 
+from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
+from controller.features.rollouts.counts import UNCONFIRMED, Counts, count_nodes
 from controller.features.rollouts.next_record import MAX_EXAMPLES, mark_unreachable
 from controller.features.rollouts.plan import describe_observe_only
 from controller.features.rollouts.progress import is_complete
@@ -17,6 +19,7 @@ from controller.features.rollouts.verdict import describe_exceeded_failure_limit
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.revisions.brakes import iter_engaged_brakes
 from controller.fleet.revisions.revision import Revision
+from controller.fleet.revisions.sites import list_sites
 from controller.fleet.rollouts.domain_rollouts import RECORD_COLLECTIONS, DomainRollout
 from controller.fleet.rollouts.exceptions import MAX_LISTED, list_exceptions
 from controller.fleet.rollouts.local_control import iter_local_stops
@@ -30,6 +33,7 @@ from souverix.typed_values import is_valid_id
 from souverix.v1 import rollout_pb2
 
 _NOT_PROCESSED: Final = "the master-of-record has not processed the latest change yet"
+_NOT_COMPARED: Final = "the revision is assigned to all nodes, whose reports have yet to confirm it"
 
 
 def parse_domain_rollout_name(name: str) -> DomainRollout:
@@ -60,7 +64,8 @@ def build_rollout_status(
     if not is_known or (rollout := read_rollout(state_view, domain_rollout)) is None:
         return None
     if domain_rollout.is_owner:
-        return _add_brakes(state_view, rollout, _build_owner_status(state_view, rollout))
+        status = _add_brakes(state_view, rollout, _build_owner_status(state_view, rollout))
+        return _require_evidence(state_view, rollout, status)
     record = read_rollout_record(state_view, domain_rollout, domain_rollout.domain)
     if is_unreachable:
         mark_unreachable(record, rollout)
@@ -70,7 +75,24 @@ def build_rollout_status(
         share.state = rollout_pb2.ROLLOUT_STATE_ABORTED if rollout.is_aborted else rollout_pb2.ROLLOUT_STATE_PAUSED
         share.reason, share.complete = describe_local_stops(rollout), False
         share.state_time.CopyFrom(stops[0].time)
-    return _add_brakes(state_view, rollout, share)
+    return _require_evidence(state_view, rollout, _add_brakes(state_view, rollout, share))
+
+
+def _require_evidence(state_view: StateView, rollout: Rollout, status: rollout_pb2.Rollout) -> rollout_pb2.Rollout:
+    """Keeps a policy's rollout in TAIL unless the records account for every node. See `completion.py`."""
+    if status.state != rollout_pb2.ROLLOUT_STATE_COMPLETED or rollout.job:
+        return status
+    if not rollout.is_staged or count_nodes(_iter_subtree_counts(state_view, rollout.domain_rollout), *UNCONFIRMED):
+        status.state, status.reason = rollout_pb2.ROLLOUT_STATE_TAIL, _NOT_COMPARED
+    return status
+
+
+def _iter_subtree_counts(state_view: StateView, domain_rollout: DomainRollout) -> Iterator[Counts]:
+    """Yields the recorded counts of a domain's subtree, including its air-gapped sites."""
+    record = read_rollout_record(state_view, domain_rollout, domain_rollout.domain)
+    yield from record.waves
+    for site in list_sites(get_authority_table(state_view), domain_rollout.domain) if record.site_count else ():
+        yield from read_rollout_record(state_view, domain_rollout, site).waves
 
 
 def _add_brakes(state_view: StateView, rollout: Rollout, status: rollout_pb2.Rollout) -> rollout_pb2.Rollout:

@@ -84,7 +84,7 @@ def advise(
         is_aborted = status.state == rollout_pb2.ROLLOUT_STATE_ABORTED
         advice = advice_pb2.ADVICE_UNSAFE if is_aborted else advice_pb2.ADVICE_WAIT
         return advice, [": ".join(filter(None, (state, status.reason))), *stale_reasons]
-    if status.reason and not status.complete:
+    if status.reason and status.state != rollout_pb2.ROLLOUT_STATE_COMPLETED:
         return advice_pb2.ADVICE_WAIT, [status.reason, *stale_reasons]
     if stale_reasons:
         return advice_pb2.ADVICE_UNKNOWN, list(stale_reasons)

@@ -1,6 +1,6 @@
 """Summarizes a node's progress with each policy. The read model stores it, so rollouts can count nodes cheaply."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 
 from controller.fleet.assignment.assigned import AWAITS_PINS, AssignedNode, MergeResult
 from controller.fleet.assignment.guard import OVERRIDE
@@ -13,8 +13,16 @@ from souverix.internal.v1.assignment_pb2 import NodePolicyStatus, NodePolicyStat
 
 def serialize_policy_statuses(node: AssignedNode) -> bytes:
     """Serializes the node's status for each staged policy."""
+    pending_names, ignored_names = _find_pending_components(node), list_ignored_components(node)
     policy_statuses = NodePolicyStatuses(
-        pending_unstaged_policies=_find_pending_unstaged_policies(node),
+        pending_unstaged_policies=sorted(
+            policy.name
+            for policy in node.effective.policies
+            if policy.name not in node.assignments.staged and not pending_names.isdisjoint(policy.spec.components)
+        ),
+        blocked_components=sorted(node.rendered.guarded.keys() - node.rendered.held),
+        ignored_components=ignored_names,
+        lacks_updaters=bool(ignored_names) and not node.report.actual.stores_documents,
         needs_reassignment=node.has_tags_to_record or bool(node.find_lost_pin() or find_replacement_pin(node)),
     )
     if node.unexplained_components:
@@ -30,7 +38,7 @@ def serialize_policy_statuses(node: AssignedNode) -> bytes:
             policy_statuses.policies[policy].CopyFrom(status)
         elif any(node.is_selected_by(policy, revision) for revision in revisions):
             policy_statuses.policies[policy].CopyFrom(
-                _build_policy_status(node, policy, assigned_merge, failed_components)
+                _build_policy_status(node, policy, assigned_merge, failed_components, pending_names)
             )
     return policy_statuses.SerializeToString(deterministic=True)
 
@@ -42,15 +50,20 @@ def _is_joining(node: AssignedNode, revision: Revision | None) -> bool:
     return node.current_declaration.matches(revision.spec) and not node.declaration.matches(revision.spec)
 
 
-def _find_pending_unstaged_policies(node: AssignedNode) -> list[str]:
-    """Returns the unstaged policies with a component that the node can apply, but has neither applied nor runs."""
-    policies = [policy for policy in node.effective.policies if policy.name not in node.assignments.staged]
-    if not (policies and (names := node.unapplied_components())):
-        return []
-    pending_names = {
-        component.name for component in node.expected_components(node.rendered, names) if not node.is_running(component)
-    } | node.rendered.held
-    return sorted(policy.name for policy in policies if not pending_names.isdisjoint(policy.spec.components))
+def list_ignored_components(node: AssignedNode) -> list[str]:
+    """Returns the components that have a spec, but that the node can neither update nor install."""
+    specs, report = node.rendered.components, node.report
+    return sorted(
+        name for name, spec in specs.items() if report.is_missing(name) and report.expected_state(name, spec) is None
+    )
+
+
+def _find_pending_components(node: AssignedNode) -> set[str]:
+    """Returns the components that the node can apply, but has neither applied nor runs."""
+    if not (names := node.unapplied_components()):
+        return set()
+    expected_states = node.expected_components(node.rendered, names)
+    return {component.name for component in expected_states if not node.is_running(component)} | node.rendered.held
 
 
 def _explain_unapplied(node: AssignedNode, names: Iterable[str]) -> str:
@@ -77,7 +90,7 @@ def _is_change_guarded(node: AssignedNode, policy: str) -> bool:
 
 
 def _build_policy_status(
-    node: AssignedNode, policy: str, assigned_merge: MergeResult, failed_names: Iterable[str]
+    node: AssignedNode, policy: str, assigned_merge: MergeResult, failed_names: Iterable[str], pending_names: Set[str]
 ) -> NodePolicyStatus:
     """Builds the node's rollout status for one staged policy."""
     history, pinned_id = node.assignments.histories[policy], node.pinned_revision(policy)
@@ -106,6 +119,7 @@ def _build_policy_status(
         )
         if status.holds_target:
             status.unapplied = _explain_unapplied(node, declared_components)
+            status.is_pending = not pending_names.isdisjoint(declared_components)
             status.is_change_guarded = bool(status.guarded) and _is_change_guarded(node, policy)
             if node.unexplained_components and (names := node.rendered.held.intersection(declared_components)):
                 status.restore_hold = target_result.guarded.get(min(names), "")

@@ -22,7 +22,7 @@ POLICY = "domains/global/policies/app"
 _UPDATED_COUNTS = ("soaking", "succeeded", "unchanged")
 
 #: The counts with which a completed rollout admits that nodes were not updated.
-_ADMITTED_COUNTS = ("failed", "unapplied", "overridden", "blocked")
+_ADMITTED_COUNTS = ("failed", "overridden")
 
 
 class RolloutChecker:

@@ -5,6 +5,7 @@ import pytest
 from tests.fleet.fleet import Fleet
 from tests.fleet.ground_truth.commands.history import run_command_history
 from tests.fleet.ground_truth.commands.world import CommandWorld
+from tests.fleet.ground_truth.completion import CompletionWorld, run_completion_history
 from tests.fleet.ground_truth.contacts import ContactWorld, run_contact_history
 from tests.fleet.ground_truth.exposures import ExposureWorld, run_exposure_history
 from tests.fleet.ground_truth.history import run_history, run_theft_history
@@ -32,6 +33,10 @@ def test_a_theft_is_contained(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, see
 
 def test_commands_follow_the_rules(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     run_command_history(CommandWorld(fleet, monkeypatch), seed)
+
+
+def test_completion_has_evidence(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    run_completion_history(CompletionWorld(fleet, monkeypatch), seed)
 
 
 def test_no_node_acts_on_a_withdrawn_change(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:

@@ -21,6 +21,7 @@ from tests.fleet.fleet import Fleet
 from tests.fleet.ground_truth.claims import FalseClaim
 from tests.fleet.ground_truth.commands.history import run_command_history
 from tests.fleet.ground_truth.commands.world import CommandWorld
+from tests.fleet.ground_truth.completion import CompletionWorld, run_completion_history
 from tests.fleet.ground_truth.contacts import ContactWorld, run_contact_history
 from tests.fleet.ground_truth.exposures import ExposureWorld, run_exposure_history
 from tests.fleet.ground_truth.history import run_history, run_theft_history
@@ -60,6 +61,10 @@ def break_advisories(name: str, replacement: object, claim_pattern: str, first_s
     return PlantedBug(
         replacements, claim_pattern, first_seed, run_exposure_history, lambda fleet, _: ExposureWorld(fleet)
     )
+
+
+def break_completion(target: str, replacement: object, claim_pattern: str, first_seed: int) -> PlantedBug:
+    return PlantedBug({target: replacement}, claim_pattern, first_seed, run_completion_history, CompletionWorld)
 
 
 def cancel_unless_started(commands: Commands, frame: CancelFrame, cancel: Any = Commands.cancel) -> None:
@@ -118,6 +123,15 @@ BUGS = {
         {"controller.fleet.assignment.evidence.observe_command": mock.Mock(return_value=StepObservation.DONE)},
         "updated count|completed|step",
         1,
+    ),
+    "assigned-counts-as-completed": break_completion(
+        "controller.features.rollouts.status.UNCONFIRMED", (), "completed", 0
+    ),
+    "silent-node-counts-as-completed": break_completion(
+        "controller.features.rollouts.completion._is_pending", lambda *_: False, "completed", 1
+    ),
+    "known-targets-are-all-targets": break_completion(
+        "controller.fleet.commands.messages.count_awaited_targets", lambda *_: 0, "done", 6
     ),
     "crossed-limit-is-held": PlantedBug(
         {"controller.fleet.gauges.thresholds.NodeThresholds.is_crossed": lambda *_: False}, "limit", 0

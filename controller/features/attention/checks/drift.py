@@ -15,6 +15,7 @@ from controller.features.attention.node_check import (
     NodeBatch,
     node_check,
 )
+from controller.fleet.assignment.policy_statuses import list_ignored_components
 from controller.fleet.assignment.record import Assignment, Step, find_step_in_progress
 from controller.fleet.attention.rules import Severity
 from controller.fleet.drift_waivers import POLICY_FIELD
@@ -28,6 +29,7 @@ from controller.readmodel.column_types import NEVER
 from controller.readmodel.node_summary import UpdateOutcome
 from federation.events.aspects import DESIRED_STATE
 from souverix.formatting import format_exact_duration
+from souverix.internal.v1.assignment_pb2 import NodePolicyStatuses
 from souverix.v1 import attention_pb2, drift_pb2, node_pb2
 
 #: Maximum number of fields listed in a message.
@@ -150,6 +152,33 @@ def check_guarded(node: CheckedNode) -> Iterator[Condition]:
     if guarded_entries := sorted(entry for entry in node.drift.guarded.items() if entry[0] not in node.drift.held):
         message = "; ".join(f"{name} was left unchanged: {reason}" for name, reason in guarded_entries)
         yield node.condition(COMPONENT_GUARDED, node.now_ms, message, f"get drift {node.subject}")
+
+
+COMPONENT_IGNORED = AttentionKind(
+    attention_pb2.ATTENTION_KIND_COMPONENT_IGNORED,
+    weight=6,
+    title="{id} ignores a component",
+    group_title="{count} nodes in {domain} ignore a component",
+    has_start_time=False,
+)
+
+
+@node_check(
+    stages=IN_SERVICE,
+    candidates=lambda fleet: fleet.where(
+        lambda statuses: NodePolicyStatuses.FromString(statuses).lacks_updaters, "policy_statuses"
+    ),
+    members=lambda fleet: [GroupMembers(COMPONENT_IGNORED, True, fleet.now_ms, Severity.LOW)],
+    ignores=NodeChange.MEASUREMENTS,
+)
+def check_ignored(node: CheckedNode) -> Iterator[Condition]:
+    """Reports the components of a node's desired state that an agent with other updaters ignores."""
+    if not node.report.stores_documents and (names := list_ignored_components(node.drift.node)):
+        message = (
+            f"the node has no updater for {summarize_names(names, MAX_LISTED_FIELDS)}; declare one, or exclude the "
+            "node from the policy"
+        )
+        yield node.condition(COMPONENT_IGNORED, node.now_ms, message, severity=Severity.LOW)
 
 
 UPDATE_FAILED = AttentionKind(

@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
 import click
@@ -21,7 +20,7 @@ from souverix.cli.resources import Resource
 from souverix.cli.results import Columns, present_details, present_rows, present_write, scoped_id
 from souverix.cli.session import Session, Verbs
 from souverix.cli.waiting import add_wait, check_fields
-from souverix.client import StatusCode
+from souverix.client import Client, StatusCode
 from souverix.client.errors import ApiError, BadInput
 from souverix.client.rollouts import (
     count_updated_nodes,
@@ -35,7 +34,7 @@ from souverix.client.rollouts import (
     is_rollout_stopped,
     list_other_stops,
 )
-from souverix.formatting import enum_field_name
+from souverix.formatting import enum_field_name, format_count
 from souverix.settings.options import Decorator, combined, option
 from souverix.v1 import policy_pb2, rollout_pb2
 
@@ -67,23 +66,42 @@ ROLLOUTS.add_describe()
 
 
 def require_not_stopped(rollout: rollout_pb2.Rollout, next_step: str = "") -> None:
-    """Raises `RolloutStopped` if the rollout of a policy or job is paused, aborted or expired.
+    """Raises `RolloutStopped` if the rollout of a policy or job cannot complete without user action.
 
     By default, the error's next step is to run `rollout status`.
     """
-    if is_rollout_stopped(rollout):
-        name, noun = scoped_id(rollout), "job" if is_job(rollout) else "rollout"
-        raise RolloutStopped(
-            f"{noun} {name} is {enum_field_name(rollout, 'state')}" + (rollout.reason and f": {rollout.reason}"),
-            next_step or f"see `souverixctl rollout status {name}{' --job' if is_job(rollout) else ''}`",
-        )
+    if is_rollout_stopped(rollout) or rollout.state == rollout_pb2.ROLLOUT_STATE_BLOCKED:
+        raise _build_stopped_error(rollout, rollout.reason, next_step)
+
+
+def _require_completable(rollout: rollout_pb2.Rollout) -> None:
+    """Like `require_not_stopped`, but also fails if a node is blocked while others have yet to get the revision."""
+    require_not_stopped(rollout)
+    is_assigning = rollout.state == rollout_pb2.ROLLOUT_STATE_TAIL and not rollout.complete
+    if is_assigning and (blocked_count := sum(wave.blocked for wave in rollout.waves)):
+        raise _build_stopped_error(rollout, f"a safety check blocks {format_count(blocked_count, 'node')}")
+
+
+def _build_stopped_error(rollout: rollout_pb2.Rollout, reason: str, next_step: str = "") -> RolloutStopped:
+    name, noun = scoped_id(rollout), "job" if is_job(rollout) else "rollout"
+    return RolloutStopped(
+        f"{noun} {name} is {enum_field_name(rollout, 'state')}" + (reason and f": {reason}"),
+        next_step or f"see `souverixctl rollout status {name}{' --job' if is_job(rollout) else ''}`",
+    )
+
+
+def _check_wait_conditions(client: Client, name: str, conditions: Sequence[str]) -> str:
+    """Checks the `wait` conditions for a rollout. A blocked node decides its state, but not its other fields."""
+    awaits_state = any(condition.strip().startswith("state") for condition in conditions)
+    on_mismatch = _require_completable if awaits_state else require_not_stopped
+    return check_fields(ROLLOUTS, client, name, conditions, on_mismatch=on_mismatch)
 
 
 add_wait(
     ROLLOUTS,
     "state=COMPLETED",
-    partial(check_fields, ROLLOUTS, on_mismatch=require_not_stopped),
-    extra_help="Exits with code 11 if the rollout is paused or aborted and does not meet the condition.",
+    _check_wait_conditions,
+    extra_help="Exits with code 11 if the rollout is paused, aborted or blocked, and does not meet the condition.",
 )
 
 
@@ -144,7 +162,7 @@ def _get_rollout_name(name: str, targets_job: bool, subdomain: str | None = None
 def status(session: Session, name: str, targets_job: bool, subdomain: str | None, watch: bool, limit: int) -> None:
     """Show a rollout's progress, whether it is safe to continue, and why nodes are not updated yet.
 
-    With --watch, the exit code is 11 if the rollout is paused, aborted or expired.
+    With --watch, the exit code is 11 if the rollout is paused, aborted, blocked or expired.
 
     \b
     souverixctl rollout status global/sip --watch

@@ -33,6 +33,7 @@ CHANGED_ON_PURPOSE = {
     "ListReplicas:replicas.build.feature_level": "a replica reports the running build",
 }
 
+_NEW_CAUSE = re.compile("keeps concurrent edits from merging|the node has no updater for")
 _HIGH_CONFLICT = ("ATTENTION_KIND_CONFLICT_OPEN", "ATTENTION_SEVERITY_HIGH")
 
 #: Fields that identify a resource in a list, in order of preference.
@@ -82,13 +83,14 @@ def _align(call: str, recorded: Any, current: Any) -> tuple[Any, Any]:
     """Removes the purposeful changes to single attention items, for which a pattern would excuse all items.
 
     - A controller that cannot merge by field has a new `version-skew` item.
+    - A node that ignores a component has a new `component-ignored` item.
     - A conflict that affects a node or a protection is now `HIGH`, which also moves its item up.
     - Drift is now dated from the node's report instead of a policy's write, which also moves its item.
     """
     if not (call.startswith("ListAttentionItems") and recorded and current):
         return recorded, current
     recorded, current = deepcopy((recorded, current))
-    items = [item for item in current.get("items", ()) if "keeps concurrent edits from merging" not in item["cause"]]
+    items = [item for item in current.get("items", ()) if not _NEW_CAUSE.search(item["cause"])]
     current["total_size"] -= len(current.get("items", ())) - len(items)
     raised = {item["name"] for item in items if (item["kind"], item["severity"]) == _HIGH_CONFLICT}
     redated = {item["name"] for item in items if item["kind"] == "ATTENTION_KIND_NODE_DRIFT"}

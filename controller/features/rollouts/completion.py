@@ -1,0 +1,130 @@
+"""Decides from the nodes' reports whether a revision that is assigned to all nodes has completed.
+
+Invariant: a rollout is COMPLETED only with evidence for every selected node. The rollout records are that evidence if
+they count no node as blocked or unapplied. Otherwise, and for an unstaged policy, which has no records, `status.py`
+leaves the rollout in TAIL, and only this module moves it on:
+
+    the nodes' reports show                                     state
+    a component that a safety check withholds from a node       BLOCKED
+    a node that has never applied a component that it has       TAIL
+    a component that all selected nodes ignore                  BLOCKED
+    none of these                                               COMPLETED
+
+The result is never stored, so it also covers the nodes of controllers that run an older release.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from controller.features.rollouts.counts import count_nodes
+from controller.features.rollouts.rollout import Rollout, read_rollout
+from controller.features.rollouts.waves import Rows
+from controller.fleet.assignment.record import Assignment, find_step
+from controller.fleet.assignment.states import StepPhase
+from controller.fleet.lifecycle.stages import LifecycleStage
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
+from controller.readmodel.columns import NodeColumns
+from controller.readmodel.snapshot import Snapshot
+from controller.replica.replica import Replica
+from controller.scheduling.steady_clock import wall_clock_ms
+from federation.rules.authority import AuthorityTable
+from souverix.formatting import format_count
+from souverix.internal.v1.assignment_pb2 import NodePolicyStatuses
+from souverix.v1 import rollout_pb2
+from souverix.v1.rollout_pb2 import ROLLOUT_STATE_BLOCKED, ROLLOUT_STATE_COMPLETED, ROLLOUT_STATE_TAIL
+
+
+class Completion(NamedTuple):
+    """The state of a rollout that has nothing left to assign, and the reason for it."""
+
+    state: rollout_pb2.RolloutState
+    reason: str = ""
+
+
+def awaits_reports(status: rollout_pb2.Rollout) -> bool:
+    """Returns whether only the nodes' reports can tell whether a rollout has completed."""
+    return status.complete and status.state == ROLLOUT_STATE_TAIL
+
+
+def confirm_completion(replica: Replica, domain_rollout: DomainRollout, status: rollout_pb2.Rollout) -> None:
+    """Sets the state and reason of a rollout that awaits reports. The node index should have caught up."""
+    if not awaits_reports(status):
+        return
+    own_domain = replica.config.controller.domain
+    if replica.state.authority.is_within(domain_rollout.domain, own_domain):
+        status.state, status.reason = assess_reports(replica, domain_rollout)
+    elif blocked_count := count_nodes(status.waves, "blocked"):
+        status.state = ROLLOUT_STATE_BLOCKED
+        status.reason = f"a safety check blocks {format_count(blocked_count, 'node')}"
+    else:
+        status.reason = (
+            f"this controller has the reports of {own_domain} only; ask the controller of {domain_rollout.domain}, or "
+            f"check the rollout {own_domain}/{domain_rollout.owner}.{domain_rollout.id}"
+        )
+
+
+def assess_reports(replica: Replica, domain_rollout: DomainRollout) -> Completion:
+    """Applies the module's table to the subtree of a policy's domain rollout, including its air-gapped sites."""
+    if replica.nodes.has_stale_rows():
+        return Completion(ROLLOUT_STATE_TAIL, "this controller is still comparing the nodes with their policies")
+    rollout = read_rollout(replica.state, domain_rollout)
+    target = rollout.history.target if rollout and rollout.history else None
+    if rollout is None or target is None:
+        return Completion(ROLLOUT_STATE_COMPLETED)
+    columns, policy = replica.nodes.columns, domain_rollout.name
+    rows = np.flatnonzero(columns.in_domains(_list_counted_domains(replica.state.authority, rollout)))
+    rows = _filter_rows(columns, rows, "policy_names", lambda names: policy in names)
+    rows = rows[~Snapshot(columns, wall_clock_ms(), {}).in_stages((LifecycleStage.RETIRED,), rows)]
+    values = columns.values["policy_statuses"].values
+    codes = np.unique(columns.column("policy_statuses", rows)).tolist()
+    statuses = {values[code]: NodePolicyStatuses.FromString(values[code]) for code in codes}
+
+    def find_rows(predicate: Callable[[NodePolicyStatuses], bool]) -> Rows:
+        return _filter_rows(columns, rows, "policy_statuses", lambda value: predicate(statuses[value]))
+
+    components = set(target.spec.components)
+    if blocked := components & {name for status in statuses.values() for name in status.blocked_components}:
+        nodes = _describe_nodes(columns, find_rows(lambda status: min(blocked) in status.blocked_components))
+        return Completion(ROLLOUT_STATE_BLOCKED, f"a safety check blocks {min(blocked)} on {nodes}")
+    # A node that has been updated to the revision can be pending because of a later edit of another policy.
+    pending_rows = find_rows(partial(_is_pending, policy))
+    pending_rows = _filter_rows(columns, pending_rows, "steps", lambda steps: not _was_updated(rollout, steps))
+    if len(pending_rows):
+        return Completion(ROLLOUT_STATE_TAIL, f"not applied yet on {_describe_nodes(columns, pending_rows)}")
+    if statuses and (ignored := components.intersection(*(status.ignored_components for status in statuses.values()))):
+        reason = f"all selected nodes ignore the component {min(ignored)}; check the name or declare an updater"
+        return Completion(ROLLOUT_STATE_BLOCKED, reason)
+    return Completion(ROLLOUT_STATE_COMPLETED)
+
+
+def _list_counted_domains(tree: AuthorityTable, rollout: Rollout) -> set[str]:
+    """Returns a rollout's subtree. Like its counts, a staged rollout omits the domains that await their controller."""
+    subtree = tree.list_subtree(rollout.domain_rollout.domain)
+    return {domain for domain in subtree if not (rollout.is_staged and tree.find_awaiting_domain(domain))}
+
+
+def _filter_rows(columns: NodeColumns, rows: Rows, column: str, predicate: Callable[[Any], bool]) -> Rows:
+    """Returns the rows whose value in an interned column satisfies `predicate`, which sees each value once."""
+    codes, values = columns.column(column, rows), columns.values[column].values
+    return rows[np.isin(codes, [code for code in np.unique(codes).tolist() if predicate(values[code])])]
+
+
+def _describe_nodes(columns: NodeColumns, rows: Rows) -> str:
+    node = columns.ids.get_id(int(rows[0]))
+    return f"{format_count(len(rows), 'node')}, such as {node}; see `souverixctl describe node {node}`"
+
+
+def _was_updated(rollout: Rollout, outline: bytes) -> bool:
+    step = find_step(Assignment.FromString(outline), rollout.domain_rollout.name)
+    return step is not None and (step.revision, step.state) == (rollout.target, StepPhase.SUCCEEDED.value)
+
+
+def _is_pending(policy: str, statuses: NodePolicyStatuses) -> bool:
+    """Returns whether a node has yet to apply a policy. A rollout accounts for overridden and failed nodes."""
+    if (status := statuses.policies.get(policy)) is None:
+        return policy in statuses.pending_unstaged_policies
+    # A domain's rollout record can arrive before the steps that it counts.
+    return not status.holds_target or (status.is_pending and not (status.overridden_by or status.has_failed))
