@@ -309,6 +309,7 @@ def compare(
         verified_keys = yield from _verify_positions(state, diverged_positions)
         unverified = [position for position in diverged_positions if position not in verified_keys]
         result.peer_truncations = yield from _find_forged_forks(state, unverified)
+        verified_keys |= yield from _verify_next_own_batches(state, incarnation, unverified)
         diverged_positions = list(verified_keys)
         old_keys = {
             position: key_id
@@ -615,6 +616,28 @@ def _verify_positions(state: FederationState, positions: Sequence[PeerPosition])
                         "data_dir"
                     )
                 raise PeerError(f"event {position.sequence} of {position.stream} was not signed by this controller")
+    return key_ids
+
+
+def _verify_next_own_batches(
+    state: FederationState, incarnation: str, unverified: Iterable[PeerPosition]
+) -> PeerQuery[dict[PeerPosition, str]]:
+    """Returns earlier positions that prove a rollback, where a child's latest ones are signed with a lost key.
+
+    Sync would return that key's grant, but the earlier batches come first, and would end the session every time.
+    """
+    key_ids = {}
+    for stream, sequence, *_ in unverified:
+        is_current = stream.origin.controller == state.controller and stream.origin.incarnation >= incarnation
+        if not is_current or sequence <= state.received(stream):
+            continue
+        signature = (yield from _fetch_batch_after(stream, state.received(stream))).signature
+        if (
+            signature.sequence > state.received(stream)
+            and state.keys.is_signature_valid(stream, signature)
+            and not _is_former_key(state, stream, signature.key_id)
+        ):
+            key_ids[PeerPosition(stream, signature.sequence, signature.chain_hash)] = signature.key_id
     return key_ids
 
 

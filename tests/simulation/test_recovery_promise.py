@@ -7,14 +7,14 @@ import pytest
 
 from controller.features.attention.probes.streams import check_streams
 from controller.fleet.attention.rules import AttentionLimits
-from federation.events.aspects import NODE_SPEC, STREAM_REVOKED
+from federation.events.aspects import NODE_SPEC, POLICY, STREAM_REVOKED
 from federation.events.chain import PRUNED_EVENT
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import decide_revocation
 from souverix.internal.v1 import event_pb2
-from souverix.v1 import node_pb2
-from tests.simulation.attention import LATER_MS, PRINCIPAL, rebuild, retire
+from souverix.v1 import node_pb2, policy_pb2
+from tests.simulation.attention import LATER_MS, PRINCIPAL, grant_key, rebuild, retire
 from tests.simulation.digests import compare_states
 from tests.simulation.fleet import Controller, leader_of
 from tests.simulation.losses import is_reported, list_reports
@@ -137,3 +137,25 @@ def test_a_write_that_a_retired_zone_cannot_repeat_after_a_fork_is_reported() ->
     scenario.recover()
 
     assert is_reported(list_reports(scenario.fleet), zone.domain, masked)
+
+
+@pytest.mark.parametrize("air_gapped", [(), (2,)])
+def test_a_zone_reveals_a_rollback_that_has_also_lost_a_key_change(air_gapped: tuple[int, ...]) -> None:
+    scenario = RecoveryScenario(*air_gapped)
+    root, region, zone = scenario.fleet.controllers
+    region.credit_bytes = zone.read_commits = zone.batch_events = 1  # The grant does not arrive with the first batches.
+    scenario.back_up(region)
+    policy = Key(region.domain, "policies/old-key", POLICY)
+    scenario.submit(region, lambda p: p.write(*policy, policy_pb2.PolicySpec(), principal=PRINCIPAL))
+    scenario.rename_node(region, "signed with the old key")
+    scenario.submit(root, partial(grant_key, child=region))
+    scenario.rename_node(region, "signed with the new key")
+    scenario.disconnect(region)
+
+    scenario.roll_back(region)
+    for _ in range(4):
+        scenario.fleet.tick()
+        scenario.wait()
+
+    assert scenario.list_names(region, region.domain) == {"signed with the new key"}
+    scenario.recover()
