@@ -99,6 +99,11 @@ def get_current_secret_key(state: FederationState, domain: str) -> SecretKey | N
     return key if is_current else None
 
 
+def get_lost_names(key: SecretKey) -> set[str]:
+    """Returns the names of the earlier keys that the publisher of `key` has lost."""
+    return {key.earlier_names[index] for index in key.lost_name_indexes if index < len(key.earlier_names)}
+
+
 def get_key_names(state: FederationState, domain: str) -> list[str]:
     """Returns the names of a domain's keys, oldest first. Merges the concurrent lists that a restore can leave
     behind.

@@ -22,7 +22,9 @@ from controller.fleet.secret_keys import (
     compute_revocation_digest,
     count_exclusions,
     get_key_names,
+    get_lost_names,
     key_epoch,
+    published_key,
     replaced_key_names,
     wrapped_key,
 )
@@ -94,13 +96,13 @@ class DomainKeys:
         return next((key for key in self._candidates(name) if encryption_key_id(key.public_key()) == key_id), None)
 
     def is_lost(self, name: str) -> bool:
-        """Returns whether a key was published for one of this controller's domains but its seed has been lost."""
+        """Returns whether a key's seed has been lost by this controller, or according to the key's own controller."""
         domain = parse_key_domain(name)
-        return (
-            domain in self._state.authority.find_domains_represented_by(self._identity.id)
-            and name in get_key_names(self._state, domain)
-            and self.find_private_key(name) is None
-        )
+        if domain in self._state.authority.find_domains_represented_by(self._identity.id):
+            is_missing = name in get_key_names(self._state, domain)
+        else:
+            is_missing = name in get_lost_names(published_key(domain).read(self._state) or SecretKey())
+        return is_missing and self.find_private_key(name) is None
 
     def _candidates(self, name: str) -> Iterator[X25519PrivateKey]:
         """Yields the private keys that may match `name`: keys derived from local seeds, and keys wrapped for

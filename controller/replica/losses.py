@@ -1,10 +1,10 @@
 """Lists the data that a restored or rebuilt controller could not recover from its peers."""
 
 import asyncio
-from collections.abc import Iterator
-from functools import cache
+from collections.abc import Iterable, Iterator
 
 from controller.fleet import log_rollback
+from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.declared_secrets import iter_subject_secrets, list_secret_holders
 from controller.fleet.secret_keys import get_key_names
 from controller.fleet.state_view import get_resource_name
@@ -20,6 +20,7 @@ from federation.state.audit_gaps import AuditGapFinder
 from federation.state.recovery import rollback_record_key
 from federation.state.state import FederationState
 from souverix.formatting import format_count
+from souverix.trust.secret_values import parse_key_domain
 from souverix.v1 import backup_pb2
 from souverix.v1.backup_pb2 import Loss
 
@@ -34,36 +35,37 @@ async def list_losses(replica: Replica) -> list[Loss]:
     The caller must filter the list by the user's permissions. Raises `LogError`.
     """
     audit_gaps = await _find_audit_gaps(replica)
-    secrets = [loss async for loss in iter_in_slices(scan_secrets(replica)) if loss is not None]
+    own_domains = replica.state.authority.find_domains_represented_by(replica.state.controller)
+    secrets = [loss async for loss in iter_in_slices(scan_secrets(replica, own_domains)) if loss is not None]
     decisions = [loss async for loss in iter_in_slices(scan_voided_decisions(replica)) if loss is not None]
     return [*await list_revoked_writes(replica), *decisions, *audit_gaps, *_find_missing_content(replica), *secrets]
 
 
-def scan_secrets(replica: Replica) -> Iterator[Loss | None]:
-    """Yields a `Loss` for each policy whose secrets can no longer be decrypted because the key was lost.
+def scan_secrets(replica: Replica, key_domains: Iterable[str]) -> Iterator[Loss | None]:
+    """Yields a `Loss` for each policy whose secrets cannot be decrypted, because a key of `key_domains` was lost.
 
     Yields None for every other policy that it reads, so that the caller can pause.
     """
     state = replica.state
     keys = DomainKeys(replica.keys.store, state, replica.config.controller)
-    is_key_lost = cache(keys.is_lost)
-    own_domains = state.authority.find_domains_represented_by(state.controller)
-    if not any(is_key_lost(name) for domain in own_domains for name in get_key_names(state, domain)):
+    lost_names = {name for domain in key_domains for name in get_key_names(state, domain) if keys.is_lost(name)}
+    if not lost_names:
         return
     for domain in sorted(state.authority.records):
         for subject in list_secret_holders(state, domain):
-            secrets = list(iter_subject_secrets(state, domain, subject, is_key_lost))
+            secrets = list(iter_subject_secrets(state, domain, subject, lost_names.__contains__))
             if not secrets:
                 yield None
                 continue
             first_secret, *other_secrets = secrets
             count_suffix = f" and {len(other_secrets)} more" if other_secrets else ""
             policy_id = subject.partition("/")[2]
+            holder = delivering_controller(state.authority, parse_key_domain(first_secret.key))
             yield Loss(
                 kind=backup_pb2.LOSS_KIND_SECRET_KEY,
                 domain=domain,
                 resource=first_secret.resource,
-                message=f"{state.controller} has lost the decryption key for secret "
+                message=f"{holder} has lost the decryption key for secret "
                 f"{first_secret.field[:80]}{count_suffix}; set the value again",
                 fix=f"souverixctl set policy {domain}/{policy_id} --secret FIELD=-",
             )

@@ -302,6 +302,29 @@ def test_a_restored_site_confirms_no_node_until_it_has_recovered(fleet: Fleet, r
         assert confirmed_s - 60 < past_node.as_of_time.seconds <= confirmed_s
 
 
+@pytest.mark.parametrize("imports_first", [False, True])
+def test_a_confirmed_membership_confirms_no_lost_node(fleet: Fleet, island: Controller, imports_first: bool) -> None:
+    root, backup, lost_node = fleet.root, island.back_up(), fleet.add_node("pump-2", island)
+    island.send_bundle(root)
+    confirmed_s = time.time()
+    lost_node.stop()
+    skip_days(fleet, 1)
+    island.restore(backup)
+    fleet.advance(seconds=5)
+    island.confirm_membership()
+    if imports_first:
+        root.send_bundle(island, code=None)
+
+    island.send_bundle(root)
+    assert root.node("pump-2").last_known_time.seconds <= confirmed_s
+
+    root.send_bundle(island)
+    fleet.advance(seconds=30)
+    island.send_bundle(root)
+    assert root.node("pump-2").as_of_time.seconds > time.time() - 60
+    assert "1 of 2 nodes healthy" in headline(root)
+
+
 def test_a_link_that_became_manual_is_calm(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     root, island, telemetry = fleet.root, fleet.add_controller("island"), RecordingTelemetry()
     root.ctl("set authority island --sync manual")

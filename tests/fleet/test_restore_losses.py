@@ -264,6 +264,7 @@ def test_lost_secrets_are_found_in_slices_and_stay_reported_during_a_scan(
     for name in "bcdef":
         zone.ctl(f"create policy zone/{name} --config {name}:port=1 --yes")
     lose_secret_keys(fleet, zone)
+    fleet.root.stop()  # The root scans the same policies.
 
     reads_by_time.clear()
     for _ in range(35):
@@ -279,15 +280,17 @@ def test_a_secret_without_its_key_is_reported_until_it_is_set_again(fleet: Fleet
     lose_secret_keys(fleet, zone)
 
     [item] = zone.attention("SECRET_KEY_LOST")
-    assert not fleet.root.attention("SECRET_KEY_LOST")
+    fleet.advance(seconds=35)
+    assert [(found.id, found.cause) for found in fleet.root.attention("SECRET_KEY_LOST")] == [(item.id, item.cause)]
     assert previewed_losses(zone, "SECRET_KEY") == ["domains/zone/policies/db"]
     secrets = zone.ctl("get secrets -o json").json["secrets"]
     assert [secret["field"] for secret in secrets if secret.get("keyLost")] == ["app:password"]
-    for controller, key_lost in ((zone, ["no", "yes"]), (fleet.root, ["no", "unknown"])):
+    for controller, key_lost in ((zone, ["no", "yes"]), (fleet.root, ["no", "yes"])):
         _, *rows = controller.ctl("get secrets").out.splitlines()
         assert [row.split()[-1] for row in rows] == key_lost
 
     zone.ctl(item.next_step.removeprefix("souverixctl ").replace("FIELD", "app:password"), stdin="new")
     fleet.advance(seconds=35)
     assert not zone.attention("SECRET_KEY_LOST")
+    assert not fleet.root.attention("SECRET_KEY_LOST")
     assert delivered_config(fleet.add_node("edge-1", zone)) == {"token": "inherited", "password": "new"}

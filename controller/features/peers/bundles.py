@@ -38,6 +38,7 @@ from controller.sync.bundle.dry_run import DryRun
 from controller.sync.bundle.exporter import ExportOptions, open_exporter
 from controller.sync.bundle.importer import BundleImporter
 from controller.sync.bundle.ledger_handover import LedgerHandover
+from controller.sync.bundle.lost_reports import find_last_complete_ms
 from controller.sync.bundle.payloads import (
     ALL,
     PayloadSelection,
@@ -141,7 +142,7 @@ class BundleMethods(ServicePart):
             replica, stores = self._replica, (self._blobs, self._payloads)
             if options.peer.is_parent:
                 await self._gauges.flush(replica.journal())
-                await self._record_report_stall()
+                await self._record_report_stall(options.peer.controller)
             if not request.for_auditors:
                 await replica.journal().submit(partial(publish_build, build=replica.controller_build))
             # The key must match the endorsements in the manifest, even if it changes during the export.
@@ -487,10 +488,12 @@ class BundleMethods(ServicePart):
             selection.owners.extend(ContentClaim(domain, digest) for domain in owners)
         return selection
 
-    async def _record_report_stall(self) -> None:
-        """Records a change in whether node reports are paused. A sync session would announce it in its heartbeats."""
+    async def _record_report_stall(self, parent: str) -> None:
+        """Records a change in whether node reports are paused or lost. A sync session would show this by itself."""
         replica, key, stall = self._replica, get_report_stall_key(self._own_domain), ReportStall()
-        if replica.is_stalled:
+        if (complete_ms := find_last_complete_ms(replica, parent)) is not None:
+            stall.since_time.FromMilliseconds(complete_ms)
+        elif replica.is_stalled:
             stall.since_time.FromMilliseconds(replica.nodes_observed_ms)
         if stall != (key.read(replica.state) or ReportStall()):
             principal = f"controller:{replica.state.controller}"

@@ -12,9 +12,11 @@ from controller.fleet.secret_keys import (
     find_unexposed_key_names,
     get_current_secret_key,
     get_key_names,
+    get_lost_names,
     published_key,
     wrapped_key,
 )
+from controller.fleet.skew_admission import find_lagging_controllers
 from controller.pki.domain_keys import DomainKeys, new_seed, wrap_key
 from controller.replica.reconciler import MEMBERSHIP_RETRY_S, Reconciler, ReconcileResult
 from controller.replica.replica import Replica
@@ -30,6 +32,9 @@ from souverix.v1.secret_pb2 import SecretKey
 #: Maximum number of a domain's previous keys that a new controller receives. A key adds about 60 bytes to the published
 #: record.
 MAX_EARLIER_KEYS = 1000
+
+#: The feature level of `SecretKey.lost_name_indexes`.
+LOST_NAMES_LEVEL = 2
 
 #: Interval between checks for a change in this controller's CA chain, in seconds.
 RECHECK_S = 30.0
@@ -87,7 +92,7 @@ class SecretKeyReconciler(Reconciler[str]):
         return self._wrap_next_key(key) if key in tree.records and tree.records[key].controller else None
 
     async def _publish(self, domain: str) -> ReconcileResult:
-        """Publishes a domain's public encryption key if the key or its CA chain has changed."""
+        """Publishes a domain's public encryption key if the key, its CA chain or the set of lost keys has changed."""
         replica, entry = self.replica, self._keys.seed_entry
         if replica.keys.store.get(entry) is None:
             await replica.keys.share(replica.journal(), {entry: new_seed()})
@@ -98,14 +103,23 @@ class SecretKeyReconciler(Reconciler[str]):
         if replica.credentials is not None:
             message = build_domain_key_message(new_key)
             new_key.key.CopyFrom(endorse_key(new_key.key.public_key, message, replica.credentials.current))
-        if new_key.name == old_key.name and new_key.key.certificates[1:] == old_key.key.certificates[1:]:
-            return RECHECK_S
         previous_names = [name for name in get_key_names(self.state, domain) if name != new_key.name]
         unexposed_names = find_unexposed_key_names(self.state, domain) or set()
         previous_names.sort(key=lambda name: name in unexposed_names)
         new_key.earlier_names.extend(previous_names[-MAX_EARLIER_KEYS:])
         new_key.unexposed_name_count = len(unexposed_names.intersection(new_key.earlier_names))
+        new_key.lost_name_indexes.extend(self._list_lost_indexes(domain, new_key))
+        is_same_key = new_key.name == old_key.name and new_key.key.certificates[1:] == old_key.key.certificates[1:]
+        if is_same_key and get_lost_names(new_key) == get_lost_names(old_key):
+            return RECHECK_S
         return partial(self._write, "secret_key.published", published_key(domain), new_key.name, new_key)
+
+    def _list_lost_indexes(self, domain: str, key: SecretKey) -> list[int]:
+        """Returns the `lost_name_indexes` to publish, which are omitted unless every recipient understands them."""
+        indexes = [index for index, name in enumerate(key.earlier_names) if self._keys.is_lost(name)]
+        if indexes and find_lagging_controllers(self.state, domain, LOST_NAMES_LEVEL, self.replica.controller_build):
+            return []
+        return indexes
 
     def _wrap_next_key(self, domain: str) -> ReconcileResult:
         """Wraps the next key that a domain's controller does not have yet.

@@ -39,8 +39,9 @@ SECRETS_EXPOSED = AttentionKind(
 
 @probe(leader_only=True, cadence=Cadence.SLOW)
 def probe_secret_keys(context: ProbeContext) -> Iterator[Condition | None]:
-    """Yields the policies and rollouts with secrets whose key this controller has lost."""
-    for count, lost_secret in enumerate(scan_secrets(context.replica), 1):
+    """Yields the policies and rollouts with secrets whose key this controller or a downstream one has lost."""
+    subtree = context.replica.state.authority.list_subtree(context.domain)
+    for count, lost_secret in enumerate(scan_secrets(context.replica, subtree), 1):
         if count % SLICE_SIZE == 0:
             yield None
         if lost_secret is None:
