@@ -9,6 +9,7 @@ from tests.fleet.ground_truth.completion import CompletionWorld, run_completion_
 from tests.fleet.ground_truth.contacts import ContactWorld, run_contact_history
 from tests.fleet.ground_truth.exposures import ExposureWorld, run_exposure_history
 from tests.fleet.ground_truth.history import run_history, run_theft_history
+from tests.fleet.ground_truth.verdicts import VerdictWorld, run_verdict_history
 from tests.fleet.ground_truth.world import World
 
 
@@ -50,3 +51,7 @@ def test_the_attention_queue_repairs_a_void_replacement(fleet: Fleet, monkeypatc
     world.rebuild("zone-a")
 
     world.quiesce()
+
+
+def test_every_verdict_has_evidence(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    run_verdict_history(VerdictWorld(fleet, monkeypatch), seed)
