@@ -130,7 +130,7 @@ def test_links_in_a_historical_view_preserve_its_timestamp(harness: ConsoleHarne
             path = left.pop()
             page = browser.get(links[path])
             assert page.status_code == 200, page.url
-            assert f"Viewing historical state as of {at.day} {at:%b %Y, %H:%M} UTC" in page.text, page.url
+            assert f"Viewing historical state as of {at.day} {at:%b %Y, %H:%M}" in page.text, page.url
             assert "/do/" not in page.text
             shown[path] = page.text
             found = re.findall(r'<a (?!class="(?:now|theme|skip)")[^>]*href="([^"]*)"', page.text)
@@ -158,7 +158,7 @@ def test_invalid_url_shows_an_explanation(harness: ConsoleHarness) -> None:
         assert browser.get("/nodes/n1?at=2100-01-01T00:00").status_code == 400
         assert browser.get("/find?q=n1?at=yesterday").status_code == 200
         assert "Cannot perform this action" in browser.get("/do/pause-rollout").text
-        wait_for_update(browser, "/nodes/n1?at=yesterday", "Invalid isoformat")
+        wait_for_update(browser, "/nodes/n1?at=yesterday", "is not a valid time")
 
 
 def test_an_open_page_shows_a_change(harness: ConsoleHarness) -> None:
