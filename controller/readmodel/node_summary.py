@@ -23,7 +23,7 @@ import numpy as np
 from controller.fleet.assignment.record import read_assignment, serialize_outline
 from controller.fleet.assignment.redundancy_groups import ComponentActivity, read_component_activity
 from controller.fleet.attestation.record import get_recorded_integrity
-from controller.fleet.desired.change_rules import DEFAULT_UPDATE_S, estimate_update_s
+from controller.fleet.desired.change_rules import find_usual_update_s
 from controller.fleet.held_reports import select_latest_report
 from controller.fleet.lifecycle.updates import UNSUCCESSFUL_STATES, display_lifecycle
 from controller.fleet.state_view import (
@@ -52,6 +52,7 @@ from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.drift_onset import get_step_times_ms
 from controller.fleet.twin.measurements import clear_measurements, hash_report, is_measured, remove_invalid_measurements
 from controller.fleet.twin.node import NODE_ASPECTS, LocatedNode, has_unconfirmed_writes
+from controller.fleet.twin.secret_files import iter_exposed_files
 from controller.fleet.twin.value_limits import DomainLimits, LimitResults
 from controller.readmodel.column_types import (
     NEVER,
@@ -93,7 +94,7 @@ from souverix.internal.v1 import records_pb2
 from souverix.v1 import node_pb2, observation_pb2
 
 #: Increment this whenever the same records produce a different summary, for example when the drift rules change.
-SUMMARY_VERSION = 24
+SUMMARY_VERSION = 26
 
 #: Clock skew is clamped to this value (68 years) to fit its column.
 MAX_AHEAD_S = 2**31 - 1
@@ -192,8 +193,8 @@ class NodeSummary(NamedTuple):
     policy_updates: Annotated[UInt8, Field(f"{BACKLOG}.policy_updates", "policy_updates")] = 0
     #: When the node's override took effect or its last policy step started, whichever is later.
     desired_ms: Int64 = NEVER
-    #: When the node last applied a change, according to its own clock.
-    applied_ms: Int64 = NEVER
+    #: The `change_time` of the node's last report.
+    change_ms: Int64 = NEVER
     #: When the node's last report took effect.
     report_ms: Int64 = NEVER
     #: Hash of the last report, with `LimitResults` in place of its measurements.
@@ -232,6 +233,8 @@ class NodeSummary(NamedTuple):
     component_activity: ComponentActivity = ComponentActivity()
     #: True if the node has rejected a release and has not accepted one since.
     release_rejected: bool = False
+    #: True if a file that contains a secret is not known to be private.
+    exposes_secrets: bool = False
     #: The next four fields mirror `TrustEvidence`.
     doubts: UInt32 = 0
     key_storage: Annotated[EnumNumber, Field("trust.key_storage", "keys")] = 0
@@ -241,7 +244,8 @@ class NodeSummary(NamedTuple):
     battery_pct: Annotated[
         UInt8, Field("actual_state.runtime.battery_pct", "battery", copied=True, at_most=100, unset_as=100)
     ] = 255
-    usual_update_s: UInt16 = DEFAULT_UPDATE_S
+    #: Zero if the node has reported no successful update.
+    usual_update_s: UInt16 = 0
     #: The components that the node reports as installed.
     installed: Annotated[
         tuple[InstalledComponent, ...],
@@ -537,16 +541,17 @@ def _derive_component_fields(bodies: Bodies) -> dict[str, Any]:
     if actual is not None:
         fields["release"] = _get_reported_release(actual, component_type)
         fields["installed"] = list_installed_components(actual)
-        if actual.HasField("last_applied_time"):
-            fields["applied_ms"] = actual.last_applied_time.ToMilliseconds()
+        if actual.HasField("change_time"):
+            fields["change_ms"] = actual.change_time.ToMilliseconds()
         if actual.components:
-            fields["usual_update_s"] = estimate_update_s(actual)
+            fields["usual_update_s"] = find_usual_update_s(actual)
             latest_states = {update.state for component in actual.components for update in component.updates[:1]}
             fields["component_activity"] = read_component_activity(actual)
             if node_pb2.UPDATE_STATE_STUCK in latest_states:
                 fields["update_outcome"] = UpdateOutcome.STUCK.value
             elif not latest_states.isdisjoint(UNSUCCESSFUL_STATES):
                 fields["update_outcome"] = UpdateOutcome.UNSUCCESSFUL.value
+            fields["exposes_secrets"] = any(iter_exposed_files(actual))
             fields["release_rejected"] = any(
                 component.verification.HasField("rejected") for component in actual.components
             )

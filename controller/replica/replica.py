@@ -22,10 +22,9 @@ from controller.eventlog.archive.archived_log import ArchivedLog, LogStorage
 from controller.eventlog.errors import HashUnknown, LogCorrupt, LogError, LogReplaced, LogUnavailable
 from controller.eventlog.port import CommitAt, Head, LeadershipLease, Log, hash_after
 from controller.eventlog.recent_commits import RecentCommits
-from controller.fleet import recovery
 from controller.fleet.connectivity.table import ConnectivityTable
 from controller.fleet.desired.release_review import ReleaseReview
-from controller.fleet.log_rollback import pause_s, rollback_record_key
+from controller.fleet.log_rollback import pause_s
 from controller.fleet.revocation.entries import Revocations
 from controller.fleet.twin.freshness import LiveView
 from controller.fleet.twin.history import Histories
@@ -44,6 +43,7 @@ from controller.replica.durability import DurabilityTracker
 from controller.replica.journal import Journal, RebuildRequired
 from controller.replica.leader_hint import LeaderHint, get_candidate_name
 from controller.replica.log_freshness import POLL_INTERVAL_S, LogFreshness
+from controller.replica.read_barrier import await_master_writes
 from controller.replica.read_your_writes import WriteArrivalWaiter
 from controller.replica.retrying_commits import (
     RETRY_S,
@@ -68,6 +68,7 @@ from federation.rules.keys import KEY_SUPERSEDED
 from federation.rules.restrictions import KnownInvalidations
 from federation.state.applied import AppliedCommit
 from federation.state.moves import PAUSE_REASONS
+from federation.state.recovery import RecoveryStatus, rollback_record_key
 from federation.state.state import FederationState
 from federation.writes.membership_copies import MembershipCopies
 from souverix.internal.v1 import bundle_pb2, event_pb2
@@ -182,6 +183,7 @@ class Replica:
         self.build_listeners: list[Callable[[], None]] = []
         #: Called after this replica has become the leader.
         self.election_listeners: list[Callable[[], None]] = []
+        self._arrivals = WriteArrivalWaiter(self.state, self.changes)
         self.writer = Writer(
             self.state,
             self.journal,
@@ -191,7 +193,7 @@ class Replica:
             self.read_commits,
             telemetry,
             self.authorizer,
-            WriteArrivalWaiter(self.state, self.changes),
+            self._arrivals,
             lambda: self.controller_build,
         )
         #: Identifies the log; set once the log is open.
@@ -200,6 +202,8 @@ class Replica:
         self.applied_bytes = 0
         #: The incarnation of this controller's own streams.
         self.incarnation = FIRST_INCARNATION
+        #: Returns whether the wait for the parent after a start is over (see `controller.replica.recovery`).
+        self.has_waited_for_parent: Callable[[], bool] = lambda: True
         self._journal: Journal | None = None
         self._lease: LeadershipLease | None = None
         #: The tasks that run on the leader, mapped to whether they need the signing key.
@@ -228,6 +232,16 @@ class Replica:
         """Raises `JournalClosed` unless this replica is the leader."""
         self.journal()
 
+    async def catch_up_with_master(self, domain: str) -> None:
+        """Waits for all writes that a domain's master-of-record has made so far.
+
+        Raises `ServiceError` if they do not arrive, and `JournalClosed` on a standby, which has no links to ask.
+        """
+        record = self.state.authority.records.get(domain)
+        if record is not None and record.master_of_record not in ("", self.config.controller.id):
+            self.require_leader()
+            await await_master_writes(self._forwarder, self._arrivals, self.identity, record.master_of_record, domain)
+
     @property
     def is_leader(self) -> bool:
         """Whether this replica believes that it is the leader and is ready to write."""
@@ -239,14 +253,9 @@ class Replica:
         return Identity(self.config.controller.id, self.config.controller.domain, self.incarnation)
 
     @property
-    def is_recovering(self) -> bool:
-        """Whether the controller is in recovery mode after a restore (see `controller.fleet.recovery`)."""
-        return recovery.is_recovering(self.state, self.identity)
-
-    @property
-    def needs_restore_proof(self) -> bool:
-        """Whether granting access currently requires the restore proof (see `controller.pki.restore_proof`)."""
-        return recovery.has_unfinished_recovery(self.state, self.identity)
+    def recovery(self) -> RecoveryStatus:
+        """What this controller must not do because it may be missing its own writes."""
+        return RecoveryStatus(self.state, self.identity, self.has_waited_for_parent)
 
     @property
     def log_storage(self) -> LogStorage | None:

@@ -302,6 +302,29 @@ def test_a_restored_site_confirms_no_node_until_it_has_recovered(fleet: Fleet, r
         assert confirmed_s - 60 < past_node.as_of_time.seconds <= confirmed_s
 
 
+@pytest.mark.parametrize("imports_first", [False, True])
+def test_a_confirmed_membership_confirms_no_lost_node(fleet: Fleet, island: Controller, imports_first: bool) -> None:
+    root, backup, lost_node = fleet.root, island.back_up(), fleet.add_node("pump-2", island)
+    island.send_bundle(root)
+    confirmed_s = time.time()
+    lost_node.stop()
+    skip_days(fleet, 1)
+    island.restore(backup)
+    fleet.advance(seconds=5)
+    island.confirm_membership()
+    if imports_first:
+        root.send_bundle(island, code=None)
+
+    island.send_bundle(root)
+    assert root.node("pump-2").last_known_time.seconds <= confirmed_s
+
+    root.send_bundle(island)
+    fleet.advance(seconds=30)
+    island.send_bundle(root)
+    assert root.node("pump-2").as_of_time.seconds > time.time() - 60
+    assert "1 of 2 nodes healthy" in headline(root)
+
+
 def test_a_link_that_became_manual_is_calm(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     root, island, telemetry = fleet.root, fleet.add_controller("island"), RecordingTelemetry()
     root.ctl("set authority island --sync manual")
@@ -468,3 +491,27 @@ def test_a_bundle_from_the_parent_dates_all_ancestors(fleet: Fleet) -> None:
     island.admin = root.admin  # The local administrator cannot read upstream nodes.
     assert island.node("n1").as_of_time.seconds >= write_s
     assert island.node("n2").as_of_time.seconds >= write_s
+
+
+def test_a_command_result_is_waiting_until_it_is_exported(fleet: Fleet, island: Controller) -> None:
+    fleet.root.ctl("command ping pump-1")
+    fleet.root.send_bundle(island)
+    fleet.advance(seconds=5)
+
+    assert headline(island).endswith("Reports or other automatic events waiting.")
+    assert "automatic events waiting, 0 exported" in island.ctl("get peers").out
+    island.send_bundle(fleet.root)
+    assert headline(island).endswith("No changes waiting.")
+
+
+def test_the_release_of_a_withheld_revision_is_waiting(sites: Sites, island: Controller) -> None:
+    root = sites.fleet.root
+    sites.add_node("n1")
+    sites.push("2.0", {"soakTime": "60s"})
+    sites.wait(5)
+    root.send_bundle(island)
+    assert "No changes waiting" in headline(root)
+
+    sites.wait(120)
+
+    assert "automatic events waiting" in headline(root)

@@ -78,7 +78,9 @@ def test_a_late_node_and_the_export_have_the_rotated_password(
         repository.ctl("create secrets -f", repository.file)
         assert "replaced secret" not in repository.diff()
         repository.roll_out()
-    plan = repository.ctl("rollout undo global/sip --dry-run").out
+    refusal = repository.ctl("rollout undo global/sip --yes", code=None).err
+    assert "would restore the replaced secret app:password" in refusal
+    plan = repository.ctl("rollout undo global/sip --dry-run --to-revision", repository.revisions()[1]).out
     assert "restores a replaced secret: app:password" in plan
 
     nodes.append(fleet.add_node("late"))
@@ -103,7 +105,7 @@ def test_diff_plans_the_revert_of_a_manual_change(repository: Repository, nodes:
     assert plan.splitlines() == [
         "~ policy global/sip",
         "    spec.components.app.configuration.expires: 300 → 600",
-        "    plan: updates 2 nodes in about 20m",
+        "    plan: updates 2 nodes (duration unknown)",
         "      wave 1 (canary): 1 node",
         "      wave 2: 1 node",
     ]
@@ -489,7 +491,7 @@ def test_a_dry_run_shows_the_plan_of_a_job(fleet: Fleet) -> None:
 
     fleet.advance(seconds=3)
     assert plan("--wave 'id = n1' --soak-time 5m").splitlines()[:3] == [
-        "plan: runs on 2 nodes in about 30m",
+        "plan: runs on 2 nodes (duration unknown)",
         "  wave 1: 1 node",
         "  wave 2: 1 node",
     ]

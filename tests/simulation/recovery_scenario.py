@@ -59,7 +59,7 @@ class RecoveryScenario:
     def replace(self, at: Controller, child: Controller, *, voids_all: bool = False) -> None:
         def decide(proposal: Proposal) -> None:
             name, domain = child.name, child.domain
-            record = decide_revocation(proposal.state, name, domain, "stolen", is_recovering=False)
+            record = decide_revocation(proposal.state, name, domain, "stolen", is_deferred=False)
             if voids_all:
                 del record.streams[:]
             proposal.write(domain, f"controllers/{name}", STREAM_REVOKED, record, principal=PRINCIPAL)
@@ -68,6 +68,13 @@ class RecoveryScenario:
         leader_of(at).submit(decide, lambda *_: None)  # A rebuild can interrupt the reply.
         self.wait()
         assert leader_of(at).state.validity.restrictions.revoked_incarnation(child.name)
+
+    def revoke(self, at: Controller, child: Controller) -> None:
+        def decide(proposal: Proposal) -> None:
+            record = decide_revocation(proposal.state, child.name, child.domain, "stolen", is_deferred=False)
+            proposal.write(child.domain, f"controllers/{child.name}", STREAM_REVOKED, record, principal=PRINCIPAL)
+
+        self.submit(at, decide)
 
     def declare(self, at: Controller, domain: str, parent: str) -> None:
         declaration = DomainDeclaration(

@@ -5,11 +5,12 @@ from functools import partial
 from controller.features.access.api import AccessChecks, RoleBindingMethods
 from controller.features.access.ca_key import CaKeyMonitor
 from controller.features.access.certificates import CertificateReloader
+from controller.features.access.former_operators import FormerOperatorReconciler
 from controller.features.access.monitoring import CertificateExpiry, RevokedCallerMonitor
 from controller.features.access.oidc_audiences import AudiencePublisher
 from controller.features.access.revocation_api import RevocationService
 from controller.features.access.revoked_writes import RevokedWritesMonitor
-from controller.fleet.attention.signals import CaKeySignal, CertificateSignal, RevokedUserWrites
+from controller.fleet.attention.signals import CaKeySignal, CertificateSignal, RevokedUserWrites, UnknownCaCaller
 from controller.fleet.revocation.entries import RevokedCaller
 from controller.pki.certificate_inventory import CertificateInventory
 from controller.pki.renewal import ControllerCertificateRenewer
@@ -23,6 +24,7 @@ def install(host: Host) -> None:
     replica, config, authenticator = host.replica, host.config, host.authenticator
     host.serve(access_pb2, RoleBindingMethods(replica), AccessChecks(replica))
     host.serve(revocation_pb2, RevocationService(replica))
+    host.run_on_leader(FormerOperatorReconciler(replica))
     if authenticator is None:
         return
     host.run_on_leader(AudiencePublisher(replica))
@@ -49,3 +51,4 @@ def install(host: Host) -> None:
     monitor = RevokedCallerMonitor(replica.steady_clock.now_ms)
     authenticator.on_rejection.append(monitor.record)
     host.signals.provide(RevokedCaller, monitor.callers.recent)
+    host.signals.provide(UnknownCaCaller, monitor.list_unknown_ca_callers)

@@ -108,7 +108,7 @@ class ControllerService(ServicePart):
             domain=config.controller.domain,
             incarnation=replica.incarnation,
             leader=replica.is_leader,
-            recovery_mode=replica.is_recovering,
+            recovery_mode=replica.recovery.is_recovery_mode,
             next_offset=replica.state.next_offset,
             applied_offset=replica.state.next_offset,
             log_kind=config.log.kind,
@@ -207,7 +207,7 @@ class ControllerService(ServicePart):
         self, request: controller_pb2.ListStreamsRequest, caller: Caller
     ) -> controller_pb2.ListStreamsResponse:
         """Returns the received and applied positions of each event stream."""
-        in_scope = domain_filter(self._replica, request)
+        in_scope = domain_filter(self._replica, request, caller)
         state = self._replica.state
         reply = controller_pb2.ListStreamsResponse()
         for stream in sorted(state.streams):

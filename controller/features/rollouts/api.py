@@ -1,7 +1,7 @@
 """RolloutService: gets, lists and watches the status of rollouts."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from typing import Final
 
 import numpy as np
@@ -11,11 +11,11 @@ from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
 from controller.auth.scope import find_root_domain
 from controller.features.rollouts.access import find_own_site, has_nodes, resolve_domain_rollout
+from controller.features.rollouts.completion import awaits_reports, confirm_completion
 from controller.features.rollouts.counts import UNFINISHED, count_nodes
 from controller.features.rollouts.nodes import RolloutNodes
 from controller.features.rollouts.rollout import owner_rollout_for_key, read_rollout
 from controller.features.rollouts.status import build_rollout_status, parse_domain_rollout_name
-from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.fleet.revisions.history import HISTORY_COLLECTIONS
 from controller.fleet.revisions.sites import find_site, list_connected_subtree
 from controller.fleet.rollouts.domain_rollouts import (
@@ -32,7 +32,7 @@ from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.missed_writes import MissedWrites
 from controller.rpc.paging import paginate
-from controller.rpc.scopes import DomainScope
+from controller.rpc.scopes import DomainScope, find_roots
 from controller.rpc.services import ServicePart
 from controller.rpc.watches import SharedInputs, Watch, to_watch_response
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -41,14 +41,13 @@ from federation.events.aspects import DOMAIN_SPEC
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
-from souverix.formatting import format_count
-from souverix.internal.v1.assignment_pb2 import NodePolicyStatuses
 from souverix.v1 import reads_pb2, rollout_pb2
 
 #: Sort ranks for `active_first`. Running and new rollouts have rank 0.
 _RANKS: Final = {
     rollout_pb2.ROLLOUT_STATE_PAUSED: 1,
     rollout_pb2.ROLLOUT_STATE_WAITING: 1,
+    rollout_pb2.ROLLOUT_STATE_BLOCKED: 1,
     rollout_pb2.ROLLOUT_STATE_TAIL: 2,
     rollout_pb2.ROLLOUT_STATE_COMPLETED: 3,
     rollout_pb2.ROLLOUT_STATE_ABORTED: 3,
@@ -64,6 +63,8 @@ class RolloutMethods(ServicePart):
     ) -> rollout_pb2.GetRolloutResponse:
         """Returns a rollout, or one domain's share of it. Raises `InvalidField` or `NotFound`."""
         domain_rollout = await resolve_readable_rollout(self._replica, request, caller)
+        if caller.requires_current and not find_own_site(self._replica, domain_rollout.owner):
+            await self._replica.catch_up_with_master(domain_rollout.owner)
         status = await require_rollout_status(self._replica, domain_rollout)
         return rollout_pb2.GetRolloutResponse(rollout=status)
 
@@ -72,14 +73,18 @@ class RolloutMethods(ServicePart):
     ) -> rollout_pb2.ListRolloutsResponse:
         """Returns a page of rollouts. Raises `InvalidWrite` or `NotFound`."""
         state, freshness = self._state, get_current_freshness(self._replica)
-        _default_to_own_site(self._replica, request)
-        domain_rollouts = _owned_rollouts(state, DomainScope(self._replica, request).domains())
+        _default_to_own_site(self._replica, request, caller)
+        scope = DomainScope(self._replica, request, caller)
+        domain_rollouts = _owned_rollouts(state, scope.domains())
         if request.include_shares:
-            domain_rollouts += _inherited_rollouts(state, request.domain)
+            domain_rollouts += _inherited_rollouts(state, scope.roots or ())
         statuses_by_sort_key = {}
         for domain_rollout in domain_rollouts:
             status = _get_status_with_freshness(state, domain_rollout, freshness)
             if status is not None and _is_listed(state, domain_rollout, status):
+                if awaits_reports(status):
+                    await self._replica.nodes.catch_up()
+                    confirm_completion(self._replica, domain_rollout, status)
                 statuses_by_sort_key[_get_active_first_key(status) if request.active_first else status.name] = status
             await asyncio.sleep(0)
         reply: rollout_pb2.ListRolloutsResponse = paginate(
@@ -92,11 +97,11 @@ class RolloutMethods(ServicePart):
     ) -> AsyncIterator[rollout_pb2.WatchRolloutsResponse]:
         """Yields all rollouts, and then every change."""
         replica = self._replica
-        _default_to_own_site(replica, request)
-        scope = DomainScope(replica, request, include_deleted=bool(request.resume_token))
-        view = _RolloutWatchView(self._state, scope, request.domain if request.include_shares else "")
+        _default_to_own_site(replica, request, caller)
+        scope = DomainScope(replica, request, caller, include_deleted=bool(request.resume_token))
+        view = _RolloutWatchView(replica, scope, (scope.roots or ()) if request.include_shares else ())
         inputs = SharedInputs((*HISTORY_COLLECTIONS, "jobs", EXCEPTIONS), view.find_dependents)
-        watch = Watch(replica, view, request, shared_inputs=inputs)
+        watch = Watch(replica, view, request, view.poll, shared_inputs=inputs)
         async for watch_event in watch.events(request.resume_token):
             reply = to_watch_response(watch_event, rollout_pb2.WatchRolloutsResponse)
             if reply.deleted and view.is_released(reply.deleted):
@@ -112,10 +117,10 @@ async def resolve_readable_rollout(
 
 
 def _default_to_own_site(
-    replica: Replica, request: rollout_pb2.ListRolloutsRequest | rollout_pb2.WatchRolloutsRequest
+    replica: Replica, request: rollout_pb2.ListRolloutsRequest | rollout_pb2.WatchRolloutsRequest, caller: Caller
 ) -> None:
     """Limits a request for all rollouts and shares to the air-gapped site that contains this controller, if any."""
-    if request.include_shares and not request.domain:
+    if request.include_shares and find_roots(replica, request, caller) is None:
         root = find_root_domain(replica.state, replica.config.controller.domain)
         if site := find_own_site(replica, root):
             request.domain, request.include_subtree = site, True
@@ -126,40 +131,12 @@ async def require_rollout_status(replica: Replica, domain_rollout: DomainRollout
     name = domain_rollout.share_name
     if (status := _get_status_with_freshness(replica.state, domain_rollout, get_current_freshness(replica))) is None:
         raise NotFound(f"{name} not found on this controller", subject=name, domain=domain_rollout.domain)
-    if status.complete and status.waves and not domain_rollout.is_job:
+    if status.complete and not domain_rollout.is_job:
         await replica.nodes.catch_up()
-        if not replica.nodes.has_stale_rows():
+        confirm_completion(replica, domain_rollout, status)
+        if status.waves and not replica.nodes.has_stale_rows():
             _recount(replica, domain_rollout, status)
-    elif status.complete and not (domain_rollout.is_job or status.HasField("strategy")):
-        await replica.nodes.catch_up()
-        if reason := _describe_pending_nodes(replica, domain_rollout):
-            status.state, status.reason = rollout_pb2.ROLLOUT_STATE_TAIL, reason
     return status
-
-
-def _describe_pending_nodes(replica: Replica, domain_rollout: DomainRollout) -> str:
-    """Describes the nodes that have not applied an unstaged policy yet, or returns an empty string if all have.
-
-    Such a policy has no rollout records, so the nodes' reports are the only evidence that it has been delivered.
-    """
-    if replica.nodes.has_stale_rows():
-        return "this controller is still comparing the nodes with their policies"
-    columns = replica.nodes.columns
-    rows = np.flatnonzero(columns.in_domains(set(replica.state.authority.list_subtree(domain_rollout.domain))))
-    codes, statuses = columns.column("policy_statuses", rows), columns.values["policy_statuses"].values
-    pending_codes = [
-        code
-        for code in np.unique(codes).tolist()
-        if domain_rollout.name in NodePolicyStatuses.FromString(statuses[code]).pending_unstaged_policies
-    ]
-    rows = rows[np.isin(codes, pending_codes)]
-    rows = rows[~Snapshot(columns, wall_clock_ms(), {}).in_stages((LifecycleStage.RETIRED,), rows)]
-    if not len(rows):
-        return ""
-    node = columns.ids.get_id(int(rows[0]))
-    return (
-        f"not applied yet on {format_count(len(rows), 'node')}, such as {node}; see `souverixctl describe node {node}`"
-    )
 
 
 def _recount(replica: Replica, domain_rollout: DomainRollout, status: rollout_pb2.Rollout) -> None:
@@ -217,9 +194,9 @@ def _owned_rollouts(state: FederationState, domains: Iterable[str]) -> list[Doma
     ]
 
 
-def _inherited_rollouts(state: FederationState, domain: str) -> list[DomainRollout]:
-    """Returns a domain's rollout for every policy and job of its ancestors."""
-    return [domain_rollout for domain_rollout in domain_rollouts_in(state, domain) if not domain_rollout.is_owner]
+def _inherited_rollouts(state: FederationState, domains: Iterable[str]) -> list[DomainRollout]:
+    """Returns each domain's rollout for every policy and job of its ancestors."""
+    return [share for domain in domains for share in domain_rollouts_in(state, domain) if not share.is_owner]
 
 
 def _get_active_first_key(status: rollout_pb2.Rollout) -> str:
@@ -231,15 +208,27 @@ def _get_active_first_key(status: rollout_pb2.Rollout) -> str:
 class _RolloutWatchView:
     """The rollouts that a watch observes, by name. See `controller.rpc.watches.WatchView`."""
 
-    def __init__(self, state: FederationState, scope: DomainScope, share_domain: str) -> None:
-        self._state, self._scope = state, scope
-        #: The domain whose shares are observed too, or an empty string.
-        self._share_domain = share_domain
+    def __init__(self, replica: Replica, scope: DomainScope, share_domains: Sequence[str]) -> None:
+        self._replica, self._state, self._scope = replica, replica.state, scope
+        #: The domains whose shares are observed too.
+        self._share_domains = share_domains
         self._known_shares: set[DomainRollout] = set()
+        #: The last shown status of each rollout that a node's report can still complete.
+        self._unconfirmed: dict[str, rollout_pb2.Rollout] = {}
+
+    async def poll(self) -> list[str]:
+        """Returns the rollouts whose state the nodes' reports have changed."""
+        changed_items = []
+        for item, shown_status in list(self._unconfirmed.items()):
+            await self._replica.nodes.catch_up()
+            if self.show(item) != shown_status:
+                changed_items.append(item)
+            await asyncio.sleep(0)
+        return changed_items
 
     def items(self) -> list[str]:
         domain_rollouts = _owned_rollouts(self._state, self._scope.domains())
-        domain_rollouts += _inherited_rollouts(self._state, self._share_domain)
+        domain_rollouts += _inherited_rollouts(self._state, self._share_domains)
         return sorted(
             domain_rollout.share_name
             for domain_rollout in domain_rollouts
@@ -251,8 +240,8 @@ class _RolloutWatchView:
             domain_rollout = parse_record_subject(key.domain, key.subject)
             if domain_rollout is not None and domain_rollout.is_owner and self._scope.covers(domain_rollout.owner):
                 yield domain_rollout.name
-            elif domain_rollout is not None and self._is_on_share_path(domain_rollout.domain):
-                yield from self._name_share(domain_rollout)
+            elif domain_rollout is not None:
+                yield from self._name_shares(domain_rollout)
         yield from self.find_dependents(applied.non_node_keys())
 
     def find_dependents(self, keys: list[Key]) -> Iterator[str]:
@@ -269,7 +258,7 @@ class _RolloutWatchView:
             ):
                 yield domain_rollout.name
             else:
-                yield from self._name_share(domain_rollout)
+                yield from self._name_shares(domain_rollout)
 
     def has_changed(self, item: str, missed: MissedWrites) -> bool:
         domain_rollout = parse_domain_rollout_name(item)
@@ -279,10 +268,16 @@ class _RolloutWatchView:
 
     def show(self, item: str) -> rollout_pb2.Rollout | None:
         domain_rollout = parse_domain_rollout_name(item)
+        self._unconfirmed.pop(item, None)
         if self._scope.hides(domain_rollout.domain):
             return None
         status = build_rollout_status(self._state, domain_rollout)
-        return status if status is not None and _is_listed(self._state, domain_rollout, status) else None
+        if status is None or not _is_listed(self._state, domain_rollout, status):
+            return None
+        confirm_completion(self._replica, domain_rollout, status)
+        if status.complete and status.state in (rollout_pb2.ROLLOUT_STATE_TAIL, rollout_pb2.ROLLOUT_STATE_BLOCKED):
+            self._unconfirmed[item] = status
+        return status
 
     def is_released(self, item: str) -> bool:
         """Returns whether a rollout that is no longer listed has released its change to all nodes."""
@@ -290,14 +285,14 @@ class _RolloutWatchView:
         status = None if self._scope.hides(run.domain) else build_rollout_status(self._state, run)
         return status is not None and status.complete
 
-    def _name_share(self, domain_rollout: DomainRollout) -> Iterator[str]:
-        """Yields the name of the observed share of a rollout, if there is one."""
-        share = domain_rollout._replace(domain=self._share_domain)
-        if not share.is_owner and self._is_on_share_path(domain_rollout.owner) and self._is_known(share):
-            yield share.share_name
-
-    def _is_on_share_path(self, domain: str) -> bool:
-        return bool(self._share_domain) and self._state.authority.is_within(self._share_domain, domain)
+    def _name_shares(self, domain_rollout: DomainRollout) -> Iterator[str]:
+        """Yields the names of a rollout's observed shares in the subtree of `domain_rollout.domain`."""
+        is_within = self._state.authority.is_within
+        for domain in self._share_domains:
+            share = domain_rollout._replace(domain=domain)
+            is_on_path = is_within(domain, domain_rollout.domain) and is_within(domain, share.owner)
+            if is_on_path and not share.is_owner and self._is_known(share):
+                yield share.share_name
 
     def _is_known(self, share: DomainRollout) -> bool:
         """Returns whether the share has nodes, or had some during this watch. Other names must stay hidden."""

@@ -12,15 +12,18 @@ from controller.fleet.secret_keys import (
     find_unexposed_key_names,
     get_current_secret_key,
     get_key_names,
+    get_lost_names,
     published_key,
     wrapped_key,
 )
+from controller.fleet.skew_admission import find_lagging_controllers
 from controller.pki.domain_keys import DomainKeys, new_seed, wrap_key
 from controller.replica.reconciler import MEMBERSHIP_RETRY_S, Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from federation.events.aspects import LOG_ROLLED_BACK, SECRET_KEY, STREAM_REVOKED
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit, Topic, listens_to
+from federation.state.recovery import Action
 from federation.writes.proposal import Proposal
 from souverix.trust.secret_messages import build_domain_key_message, check_domain_key, endorse_key
 from souverix.v1.audit_pb2 import AuditRecord
@@ -29,6 +32,9 @@ from souverix.v1.secret_pb2 import SecretKey
 #: Maximum number of a domain's previous keys that a new controller receives. A key adds about 60 bytes to the published
 #: record.
 MAX_EARLIER_KEYS = 1000
+
+#: The feature level of `SecretKey.lost_name_indexes`.
+LOST_NAMES_LEVEL = 2
 
 #: Interval between checks for a change in this controller's CA chain, in seconds.
 RECHECK_S = 30.0
@@ -74,7 +80,7 @@ class SecretKeyReconciler(Reconciler[str]):
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """Publishes the secret encryption key of a local domain, or wraps keys for a downstream controller."""
-        if self.replica.is_recovering:
+        if self.replica.recovery.forbids(Action.SHARE_ENCRYPTION_KEYS):
             return None
         if self.replica.membership_copies.has_work():
             # Sync membership copies first. A peer that returns a rotated key after a restore must also return the
@@ -86,7 +92,7 @@ class SecretKeyReconciler(Reconciler[str]):
         return self._wrap_next_key(key) if key in tree.records and tree.records[key].controller else None
 
     async def _publish(self, domain: str) -> ReconcileResult:
-        """Publishes a domain's public encryption key if the key or its CA chain has changed."""
+        """Publishes a domain's public encryption key if the key, its CA chain or the set of lost keys has changed."""
         replica, entry = self.replica, self._keys.seed_entry
         if replica.keys.store.get(entry) is None:
             await replica.keys.share(replica.journal(), {entry: new_seed()})
@@ -97,14 +103,23 @@ class SecretKeyReconciler(Reconciler[str]):
         if replica.credentials is not None:
             message = build_domain_key_message(new_key)
             new_key.key.CopyFrom(endorse_key(new_key.key.public_key, message, replica.credentials.current))
-        if new_key.name == old_key.name and new_key.key.certificates[1:] == old_key.key.certificates[1:]:
-            return RECHECK_S
         previous_names = [name for name in get_key_names(self.state, domain) if name != new_key.name]
         unexposed_names = find_unexposed_key_names(self.state, domain) or set()
         previous_names.sort(key=lambda name: name in unexposed_names)
         new_key.earlier_names.extend(previous_names[-MAX_EARLIER_KEYS:])
         new_key.unexposed_name_count = len(unexposed_names.intersection(new_key.earlier_names))
+        new_key.lost_name_indexes.extend(self._list_lost_indexes(domain, new_key))
+        is_same_key = new_key.name == old_key.name and new_key.key.certificates[1:] == old_key.key.certificates[1:]
+        if is_same_key and get_lost_names(new_key) == get_lost_names(old_key):
+            return RECHECK_S
         return partial(self._write, "secret_key.published", published_key(domain), new_key.name, new_key)
+
+    def _list_lost_indexes(self, domain: str, key: SecretKey) -> list[int]:
+        """Returns the `lost_name_indexes` to publish, which are omitted unless every recipient understands them."""
+        indexes = [index for index, name in enumerate(key.earlier_names) if self._keys.is_lost(name)]
+        if indexes and find_lagging_controllers(self.state, domain, LOST_NAMES_LEVEL, self.replica.controller_build):
+            return []
+        return indexes
 
     def _wrap_next_key(self, domain: str) -> ReconcileResult:
         """Wraps the next key that a domain's controller does not have yet.
@@ -115,9 +130,13 @@ class SecretKeyReconciler(Reconciler[str]):
         if recipient is None:
             return None
         path, own_domains = tree.get_path(domain) or (), tree.find_domains_represented_by(self.controller_id)
-        for name in (
-            name for ancestor in path if ancestor in own_domains for name in get_key_names(self.state, ancestor)
-        ):
+        key_domains = [ancestor for ancestor in path if ancestor in own_domains]
+        if tree.records[domain].parent in own_domains:
+            # This controller may have served these domains before the child joined. The join cannot rule out that a
+            # secret was encrypted with their keys on the other side of a partition.
+            key_domains += sorted(tree.find_domains_represented_by(tree.records[domain].controller))
+        names = (name for key_domain in key_domains for name in get_key_names(self.state, key_domain))
+        for name in (name for name in names if name != recipient.name):
             record_key = wrapped_key(domain, name)
             existing_record = record_key.read(self.state)
             if existing_record is not None and existing_record.controller_key == recipient.controller_key:
@@ -130,7 +149,7 @@ class SecretKeyReconciler(Reconciler[str]):
         return None
 
     def _write(self, action: str, record_key: Key, name: str, body: Any, proposal: Proposal) -> None:
-        if self.replica.is_recovering or must_resume(self.state, self._domain):
+        if self.replica.recovery.forbids(Action.SHARE_ENCRYPTION_KEYS) or must_resume(self.state, self._domain):
             return  # Recovery mode has started since `reconcile`, or is about to resume.
         if record_key.domain in self.state.authority.records:
             proposal.write(*record_key, body, principal=self.principal)

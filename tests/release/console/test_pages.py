@@ -112,7 +112,8 @@ def test_data_from_an_unreachable_node_shows_its_age(stage: SampleFederation, no
         if not re.search(rf"was . live [<\d ]+m ago was (ok|degraded) {drift} \(last report\)", shown):
             assert re.search(r"was (ok|degraded) [<\d ]+m ago", shown)
             assert re.search(rf"{drift} \(report [<\d ]+m old\)", shown)
-        assert not re.search(r"(?<!was) (ok|in spec) (?!\((last )?report)", shown)
+        # A timeline entry has its own age.
+        assert not re.search(r"(?<!was)(?<!ago drift drift) (ok|in spec) (?!\((last )?report)", shown)
 
 
 def test_node_card_shows_only_rollouts_that_select_the_node(stage: SampleFederation) -> None:
@@ -170,7 +171,7 @@ def links(page: httpx.Response, text: str) -> list[httpx.URL]:
 
 def rows_of(export: httpx.Response) -> list[dict[str, str]]:
     assert export.headers["content-type"].startswith("text/csv"), export.url
-    return list(csv.DictReader(export.text.splitlines(keepends=True)))
+    return list(csv.DictReader(export.content.decode("utf-8-sig").splitlines(keepends=True)))
 
 
 def test_every_attention_kind_has_a_location_and_a_working_action_link(stage: SampleFederation) -> None:
@@ -324,7 +325,7 @@ def test_the_next_page_and_the_export_keep_filter_and_order(stage: SampleFederat
         for identifier in ids:
             client.call(node_pb2.DeleteNodeRequest(name=f"nodes/{identifier}"))
     assert nodes_on(first) + nodes_on(second) == ids
-    assert [row["Node"] for row in csv.DictReader(export.splitlines())] == ids
+    assert [row["Node"] for row in csv.DictReader(export.removeprefix("\ufeff").splitlines())] == ids
 
 
 def test_user_with_two_zones_gets_links_to_both_but_not_to_their_parent(stage: SampleFederation) -> None:

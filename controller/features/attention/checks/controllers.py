@@ -36,6 +36,7 @@ from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit, listens_to
 from federation.state.dropped_events import is_client_write
 from federation.state.lockout import VOIDED_REVOCATION_ADVICE
+from federation.state.recovery import PREVIEW_COMMAND, may_have_children
 from federation.writes.transfers import find_command_to_unblock_grants
 from souverix.formatting import format_exact_duration
 from souverix.internal.v1 import records_pb2
@@ -99,15 +100,19 @@ def check_parent_link(context: CheckContext, domain: str) -> CheckResult:
 def _check_air_gap(context: CheckContext, hop: Hop, parent_domain: str) -> CheckResult:
     """Checks whether a downstream manual link is overdue."""
     state_view, state = context.state_view, committed_state(context.state_view)
-    air_gap = Freshness(
-        state, context.own_domain, context.now_ms, historical_state=None if state_view is state else state_view
-    ).find_air_gap(hop.domain)
+    past_state = None if state_view is state else state_view
+    freshness = Freshness(state, context.own_domain, context.now_ms, historical_state=past_state)
+    air_gap = freshness.find_air_gap(hop.domain)
+    if air_gap is None and (known_ms := freshness.unreachable_since_ms(parent_domain)) is not None:
+        # A nearer link has failed, so the item keeps the state that it had at the parent by then.
+        air_gap = Freshness(state, parent_domain, known_ms, historical_state=past_state).find_air_gap(hop.domain)
     recheck_ms = context.now_ms + RECOUNT_INTERVAL_MS
     if air_gap is None or air_gap.hop != hop:
-        # A nearer link may have failed, and its recovery does not rerun this domain's checks.
+        # A nearer link may be overdue, and its recovery does not rerun this domain's checks.
         return CheckResult(requeue_at_ms=recheck_ms)
     if not air_gap.is_overdue:
-        return CheckResult(requeue_at_ms=air_gap.overdue_ms)
+        is_last_known = air_gap.overdue_ms is not None and air_gap.overdue_ms <= context.now_ms
+        return CheckResult(requeue_at_ms=recheck_ms if is_last_known else air_gap.overdue_ms)
     frequency_s = state.authority.records[hop.domain].sync.frequency.seconds
     condition = Condition(
         CONTROLLER_DISCONNECTED,
@@ -214,7 +219,7 @@ def check_log_rollback(context: CheckContext, domain: str) -> CheckResult:
     is_recovering_leaf = (
         not rollback.HasField("end_time")
         and authority.is_within(domain, context.own_domain)
-        and not recovery.may_have_children(authority, domain)
+        and not may_have_children(authority, domain)
     )
     if context.now_ms >= end_ms and not is_recovering_leaf:
         return CheckResult()
@@ -225,7 +230,7 @@ def check_log_rollback(context: CheckContext, domain: str) -> CheckResult:
         if record is not None and record.parent:
             consequence += "it has caught up with its parent, or "
         else:
-            next_step = recovery.PREVIEW_COMMAND
+            next_step = PREVIEW_COMMAND
         consequence += "an administrator confirms its membership"
     if rollback.repeats > MAX_REPEATS_PER_RESTORE:
         severity = Severity.HIGH
@@ -270,7 +275,7 @@ def check_recovery_mode(context: CheckContext, domain: str) -> CheckResult:
         f"{record.controller} was restored from a backup and may trust controllers that have since "
         f"been removed. It rejects new domains, controllers and domain secrets until {catch_up_clause}an "
         "administrator confirms its membership list with the restore proof",
-        recovery.PREVIEW_COMMAND,
+        PREVIEW_COMMAND,
     )
     return CheckResult((condition,))
 

@@ -7,11 +7,11 @@ from controller.features.attention.probe import ProbeContext, probe
 from controller.features.attention.probes.moves import format_rebuild_advice
 from controller.fleet.attention.rules import Severity
 from controller.fleet.attention.signals import RejectedGrant, Signals, UnknownToParent
-from controller.fleet.recovery import PREVIEW_COMMAND
 from controller.sync.pending_grants import admit_command, find_lost_children
 from federation.events.aspects import KEY_GRANT
 from federation.events.identifiers import Origin
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN, OUT_OF_SCOPE
+from federation.state.recovery import PREVIEW_COMMAND
 from federation.state.state import FederationState
 from federation.sync.grants import Grant
 from federation.writes.signing_blocked import is_in_lost_generation, signing_blocked_error
@@ -29,6 +29,7 @@ CHILD_UNKNOWN = AttentionKind(
     group_next_step="get attention --kind child-unknown --domain {domain}",
     has_start_time=False,
     from_log=False,
+    needs_calls=True,
 )
 UNKNOWN_TO_PARENT = AttentionKind(
     attention_pb2.ATTENTION_KIND_UNKNOWN_TO_PARENT,
@@ -96,7 +97,7 @@ def check_rejected_grants(state: FederationState, domain: str, signals: Signals,
 
 @probe(leader_only=True)
 def probe_unknown_to_parent(context: ProbeContext) -> Iterator[Condition]:
-    """Yields a condition while the parent rejects this controller as unknown, or its grant is overdue."""
+    """Yields a condition while the parent rejects this controller as unknown or revoked, or its grant is overdue."""
     return check_unknown_to_parent(context.replica.state, context.domain, context.signals, context.now_ms)
 
 
@@ -110,7 +111,7 @@ def check_unknown_to_parent(state: FederationState, domain: str, signals: Signal
             Severity.HIGH,
             now_ms,
             signal.message + format_rebuild_advice(state, domain, signals),
-            "souverixctl get peers",
+            signal.next_step,
         )
 
 

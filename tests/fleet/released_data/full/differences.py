@@ -28,10 +28,12 @@ CHANGED_ON_PURPOSE = {
     "own ListControllers:controllers.build.feature_level": "a controller reports the running build",
     "own ListDomains:domains.controller_build.version": "a controller reports the running build",
     "own ListDomains:domains.controller_build.feature_level": "a controller reports the running build",
+    "ListDomains:domains.on_schedule": "release 0.1.0 left this verdict to its clients",
     "ListReplicas:replicas.build.version": "a replica reports the running build",
     "ListReplicas:replicas.build.feature_level": "a replica reports the running build",
 }
 
+_NEW_CAUSE = re.compile("keeps concurrent edits from merging|the node has no updater for")
 _HIGH_CONFLICT = ("ATTENTION_KIND_CONFLICT_OPEN", "ATTENTION_SEVERITY_HIGH")
 
 #: Fields that identify a resource in a list, in order of preference.
@@ -81,19 +83,24 @@ def _align(call: str, recorded: Any, current: Any) -> tuple[Any, Any]:
     """Removes the purposeful changes to single attention items, for which a pattern would excuse all items.
 
     - A controller that cannot merge by field has a new `version-skew` item.
+    - A node that ignores a component has a new `component-ignored` item.
     - A conflict that affects a node or a protection is now `HIGH`, which also moves its item up.
+    - Drift is now dated from the node's report instead of a policy's write, which also moves its item.
     """
     if not (call.startswith("ListAttentionItems") and recorded and current):
         return recorded, current
     recorded, current = deepcopy((recorded, current))
-    items = [item for item in current.get("items", ()) if "keeps concurrent edits from merging" not in item["cause"]]
+    items = [item for item in current.get("items", ()) if not _NEW_CAUSE.search(item["cause"])]
     current["total_size"] -= len(current.get("items", ())) - len(items)
     raised = {item["name"] for item in items if (item["kind"], item["severity"]) == _HIGH_CONFLICT}
+    redated = {item["name"] for item in items if item["kind"] == "ATTENTION_KIND_NODE_DRIFT"}
     for answer, listed in ((recorded, recorded.get("items", ())), (current, items)):
-        answer["items"] = sorted(listed, key=lambda item: item["name"] if item["name"] in raised else "")
+        answer["items"] = sorted(listed, key=lambda item: item["name"] if item["name"] in raised | redated else "")
         for item in listed:
             if item["name"] in raised:
                 del item["severity"], item["score_parts"]["severity"]
+            if item["name"] in redated:
+                del item["since"]
     return recorded, current
 
 

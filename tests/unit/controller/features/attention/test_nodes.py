@@ -22,6 +22,7 @@ from controller.features.attention.checks.lifecycle import (
     UPDATE_STUCK,
     WIPE_NOT_CONFIRMED,
 )
+from controller.features.attention.checks.secret_files import SECRET_FILE_EXPOSED
 from controller.features.attention.checks.trust import (
     ATTESTATION_FAILED,
     ATTESTATION_MISSING,
@@ -163,6 +164,28 @@ def test_new_or_healthy_node_has_no_conditions(node: Node) -> None:
     assert node.check() == CheckResult()
 
 
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"secret_files": {"exposed_paths": ["/opt/a/config.json"]}}, "world-readable in /opt/a/config.json"),
+        ({"secret_files": {}}, None),
+        ({}, "upgrade the agent"),
+        ({"files": {"paths": ["app.conf"]}}, None),
+        ({"is_application": True}, None),
+        ({"is_unmanaged": True}, None),
+        ({"configuration": {"password": "public"}}, None),
+    ],
+)
+def test_secret_file_is_reported_unless_known_to_be_private(
+    node: Node, fields: dict[str, Any], message: str | None
+) -> None:
+    node.report(components=[{"name": "a", "configuration": {"password": "souverix-secret:key:a"}} | fields])
+    if message is None:
+        assert not node.kinds()
+    else:
+        assert message in node.only(SECRET_FILE_EXPOSED).message
+
+
 def test_deleted_or_unknown_node_has_no_conditions(node: Node) -> None:
     node.link(Mode.DISCONNECTED)
     node.put(EXISTENCE, records_pb2.Existence(exists=False))
@@ -255,12 +278,12 @@ def test_drift_lists_some_fields_and_counts_the_rest(node: Node) -> None:
 def test_drift_starts_at_the_declaration_regardless_of_later_reports(node: Node) -> None:
     node.desire("2.0.0")
     node.root.now_ms += HOUR_MS
-    node.report(components=running_app("1.0.0"), report_time=timestamp(START_MS))
+    node.report(components=running_app("1.0.0"), change_time=timestamp(START_MS))
     found = node.only(NODE_DRIFT)
     assert (found.since_ms, found.severity) == (START_MS, Severity.HIGH)
     assert "drifted fields: components.app.target_version; drift" in found.message
-    # A later apply time dates the item, but is capped at the report time because the node's clock may be wrong.
-    node.report(components=running_app("1.0.0"), last_applied_time=timestamp(START_MS + HOUR_MS * 9))
+    # A later change dates the item, but is capped at the report time because the controller's clock may be wrong.
+    node.report(components=running_app("1.0.0"), change_time=timestamp(START_MS + HOUR_MS * 9))
     assert node.only(NODE_DRIFT).since_ms == START_MS + HOUR_MS
 
 
@@ -287,7 +310,10 @@ def test_drift_start_time_ignores_unrelated_declarations(node: Node) -> None:
     assert first == node.root.now_ms
     assert declare("overridden", components=app("3.0.0")) == first
     assert declare("of-others", components=app("4.0.0"), tags=["other"], priority=9) == first
+    assert declare("deciding", components=app("2.0.0") | {"other": {}}, priority=1) == first
+    node.report(components=running_app("1.0.0"), change_time=timestamp(START_MS))
     assert declare("deciding", components=app("2.1.0"), priority=1) == node.root.now_ms
+    assert declare("overridden", components=app("3.0.0"), priority=2) == node.root.now_ms
 
 
 def test_earliest_expiring_waiver_that_still_covers_drift_is_reported(node: Node) -> None:
