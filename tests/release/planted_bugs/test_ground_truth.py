@@ -11,6 +11,7 @@ from unittest import mock
 import pytest
 
 from controller.fleet.assignment.states import StepObservation
+from controller.fleet.twin.freshness import Freshness
 from federation.state.state import FederationState
 from souverix.agent.v1.nodelink_pb2 import CancelFrame
 from souverix.command_lanes import Lane
@@ -25,6 +26,7 @@ from tests.fleet.ground_truth.completion import CompletionWorld, run_completion_
 from tests.fleet.ground_truth.contacts import ContactWorld, run_contact_history
 from tests.fleet.ground_truth.exposures import ExposureWorld, run_exposure_history
 from tests.fleet.ground_truth.history import run_history, run_theft_history
+from tests.fleet.ground_truth.verdicts import VerdictWorld, run_verdict_history
 from tests.fleet.ground_truth.world import World
 from tests.fleet.runtime import simulated_hosts
 
@@ -65,6 +67,16 @@ def break_advisories(name: str, replacement: object, claim_pattern: str, first_s
 
 def break_completion(target: str, replacement: object, claim_pattern: str, first_seed: int) -> PlantedBug:
     return PlantedBug({target: replacement}, claim_pattern, first_seed, run_completion_history, CompletionWorld)
+
+
+def break_verdict(target: str, replacement: object, claim_pattern: str, first_seed: int) -> PlantedBug:
+    return PlantedBug({target: replacement}, claim_pattern, first_seed, run_verdict_history, VerdictWorld)
+
+
+def find_nearest_closed_link(
+    freshness: Freshness, domain: str, find: Any = vars(Freshness)["_find_closed_links"]
+) -> object:
+    return dict(list(find(freshness, domain).items())[:1])
 
 
 def cancel_unless_started(commands: Commands, frame: CancelFrame, cancel: Any = Commands.cancel) -> None:
@@ -148,6 +160,18 @@ BUGS = {
     "silent-release-is-covered": break_advisories("matching.gaps._silence_gap", lambda *_: None, "not affected", 0),
     "newer-schema-is-understood": break_advisories("osv.records.MAX_SCHEMA_MINOR", 99, "not affected", 3),
     "vulnerability-items-are-not-recorded": break_advisories("fixes.items.build_records", lambda *_: {}, "closed", 0),
+    "closed-link-hides-a-failure": break_verdict(
+        "controller.fleet.twin.freshness.Freshness._find_closed_links", find_nearest_closed_link, "on schedule", 9
+    ),
+    "only-users-changes-wait": break_verdict(
+        "controller.sync.bundle.pending_changes.PendingChanges._has_waiting_stream",
+        mock.AsyncMock(return_value=False),
+        "no changes waiting",
+        5,
+    ),
+    "partition-closes-an-item": break_verdict(
+        "controller.features.attention.feed.is_out_of_sight", lambda *_: False, "closed", 4
+    ),
     # Rule 1: the state says what happened.
     "reverted-ledger-is-trusted": break_command_rule(
         {"controller.fleet.commands.delivery.Delivery.may_have_started_elsewhere": lambda *_: False}, "never ran", 4
