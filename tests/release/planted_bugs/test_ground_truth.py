@@ -38,6 +38,8 @@ DELIVERER = "controller.fleet.dispatch.deliverer"
 REJECTIONS = "controller.fleet.commands.rejections"
 RECORDER = "controller.nodelink.connectivity.ConnectivityRecorder"
 
+FIND_CLOSED_LINKS = vars(Freshness)["_find_closed_links"]
+
 
 class PlantedBug(NamedTuple):
     """Replacements that revert a fix, and the kind of claim that must then be found to be false."""
@@ -73,10 +75,8 @@ def break_verdict(target: str, replacement: object, claim_pattern: str, first_se
     return PlantedBug({target: replacement}, claim_pattern, first_seed, run_verdict_history, VerdictWorld)
 
 
-def find_nearest_closed_link(
-    freshness: Freshness, domain: str, find: Any = vars(Freshness)["_find_closed_links"]
-) -> object:
-    return dict(list(find(freshness, domain).items())[:1])
+def find_nearest_closed_link(freshness: Freshness, domain: str) -> object:
+    return dict(list(FIND_CLOSED_LINKS(freshness, domain).items())[:1])
 
 
 def cancel_unless_started(commands: Commands, frame: CancelFrame, cancel: Any = Commands.cancel) -> None:
@@ -167,7 +167,7 @@ BUGS = {
         "controller.sync.bundle.pending_changes.PendingChanges._has_waiting_stream",
         mock.AsyncMock(return_value=False),
         "no changes waiting",
-        5,
+        10,
     ),
     "partition-closes-an-item": break_verdict(
         "controller.features.attention.feed.is_out_of_sight", lambda *_: False, "closed", 4
