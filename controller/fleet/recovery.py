@@ -335,7 +335,7 @@ def _write_catch_up_target(proposal: Proposal, child: AuthorityRecord, record: L
     state, part_keys = proposal.state, _list_part_keys(child.domain)
     scope = _build_scope(state, proposal.identity, child)
     streams = _list_target_streams(scope)
-    streams_by_key = {_get_target_key(child.domain): streams} | {key: [] for key in part_keys}
+    streams_by_key = {_get_target_key(child.domain): streams, **{key: [] for key in part_keys}}
     for stream in streams:
         # Every part has the child's own streams, so that only an oversized part is empty.
         is_own = stream.domain == child.domain
