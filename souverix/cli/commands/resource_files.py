@@ -63,7 +63,7 @@ def _walk(directory: Path, visited: set[Path], *, require_submodules: bool) -> I
             if not stat.S_ISREG(mode):  # Reading a pipe that nothing writes to would block forever.
                 raise BadInput(f"{entry} is not a regular file", "remove it, or pass it with its own -f")
             yield entry if has_document_suffix(entry) else target
-        elif stat.S_ISREG(mode) and _is_link_as_text(entry):
+        elif stat.S_ISREG(mode) and _is_link_as_text(entry, visited):
             raise BadInput(
                 f"{entry} is a symbolic link that Git checked out as a text file, so its resources cannot be read",
                 "check out the repository with `git clone -c core.symlinks=true`; if the file is no link, end it with "
@@ -71,20 +71,36 @@ def _walk(directory: Path, visited: set[Path], *, require_submodules: bool) -> I
             )
 
 
-def _is_link_as_text(file: Path) -> bool:
-    """Returns whether a file contains only the relative path of something that might hold resources.
+def _is_link_as_text(file: Path, visited: set[Path]) -> bool:
+    """Returns whether a file contains only a relative path that might lead to resources outside the `visited` trees.
 
     That is how Git writes a symbolic link if core.symlinks is false, which is the default on Windows.
     """
     if not 0 < file.stat().st_size <= _MAX_LINK_BYTES:
         return False
-    text = os.fsdecode(file.read_bytes())
+    try:
+        text = os.fsdecode(file.read_bytes())
+    except PermissionError:  # Git makes its files readable.
+        return False
     if not text.isprintable() or text.startswith("/"):
         return False
-    target = file.parent / text
+    target, looks_like_path = file.parent / text, text.startswith(("./", "../"))
+    if _is_walked(target.resolve(), visited):
+        return False
     if target.is_file():  # Without a suffix, it may be another such link.
-        return has_document_suffix(target) or (not target.suffix and text.startswith(("./", "../")))
-    return target.is_dir() or text.startswith(("./", "../"))
+        return has_document_suffix(target) or (not target.suffix and looks_like_path)
+    # A broken link counts too, but a command such as `../deploy.sh prod` does not.
+    return target.is_dir() or (looks_like_path and " " not in text)
+
+
+def _is_walked(real_path: Path, visited: set[Path]) -> bool:
+    """Returns whether the walk of one of the `visited` directories includes a path."""
+    for path in (real_path, *real_path.parents):
+        if path in visited:
+            return True
+        if path.name.startswith("."):
+            break
+    return False
 
 
 def _get_mode(path: Path) -> int:

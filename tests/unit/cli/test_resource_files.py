@@ -101,19 +101,37 @@ def test_an_empty_directory_prevents_pruning_only_if_it_is_a_submodule(files: Pa
         read_nodes(files)
 
 
-@pytest.mark.parametrize("target", ["../shared", "../shared/b.yaml", "../missing", "local"])
+@pytest.mark.parametrize("target", ["../shared", "../shared/b.yaml", "../missing", ".hidden"])
 def test_a_link_that_git_checked_out_as_a_text_file_is_an_error(files: Path, target: str) -> None:
     (files.parent / "shared").mkdir()
-    (files / "local").mkdir()
+    (files / ".hidden").mkdir()
     (files / "policies").write_text(target)
     with pytest.raises(BadInput, match="policies is a symbolic link that Git checked out as a text file"):
         read_nodes(files)
 
 
-@pytest.mark.parametrize("text", ["", "1.0", "../README.md", "../files\n", "\0", "x" * 300, "/"])
+@pytest.mark.parametrize("text", ["", "1.0", "../README.md", "../files\n", "\0", "x" * 300, "/", "../deploy.sh prod"])
 def test_other_files_without_a_suffix_are_skipped(files: Path, text: str) -> None:
     (files.parent / "README.md").touch()
     (files / "NOTES").write_text(text)
+    assert read_nodes(files) == ["a"]
+
+
+@pytest.mark.parametrize("text", ["prod", ".", "a.yaml", "../files/prod/b.yaml", "./build"])
+def test_a_file_that_names_something_among_the_resource_files_hides_nothing(files: Path, text: str) -> None:
+    declare(files / "prod/b.yaml", "b")
+    (files / "ENVIRONMENT").write_text(text)
+    assert read_nodes(files) == ["a", "b"]
+
+
+def test_an_unreadable_file_that_is_no_resource_file_is_skipped(files: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (key := files / "signing.key").write_text("another user's key")
+    read_bytes = Path.read_bytes
+
+    def deny(path: Path) -> NoReturn:
+        raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), path)
+
+    monkeypatch.setattr(Path, "read_bytes", lambda path: deny(path) if path == key else read_bytes(path))
     assert read_nodes(files) == ["a"]
 
 
