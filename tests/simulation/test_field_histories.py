@@ -9,7 +9,7 @@ from souverix.v1 import domain_pb2
 from tests.simulation.faults import Faults
 from tests.simulation.fields.builds import CURRENT_BUILD
 from tests.simulation.fields.edits import RESOURCES
-from tests.simulation.fields.ledger import PRESENT, FieldEdit, explain_undone_change
+from tests.simulation.fields.ledger import PRESENT, FieldEdit, Path, explain_undone_change
 from tests.simulation.fleet import Fleet
 from tests.simulation.planted import plant_bug
 from tests.simulation.rollouts.at_rest import AtRest
@@ -84,13 +84,23 @@ def test_invariant_finds_a_bug_in_the_merged_value(name: str, monkeypatch: pytes
         simulate_until_violation()
 
 
-def test_a_reappended_change_may_lose_to_its_predecessor_only_in_a_conflict() -> None:
-    path, zone, repaired = ("pinned_registers", "pcr7"), Origin("zone", "1"), Origin("zone", "1-1")
+@pytest.mark.parametrize(
+    ("path", "conflict", "is_carried", "is_allowed"),
+    [
+        (("pinned_registers", "pcr7"), ("pinned_registers", "pcr7"), True, True),
+        (("pinned_registers", "pcr7"), ("pinned_registers", "pcr7"), False, False),
+        (("pinned_registers", "pcr7"), ("on_failure",), True, False),
+        (("members", "user:bob"), ("members", "user:bob"), True, False),
+    ],
+)
+def test_a_reappended_removal_may_lose_to_its_predecessor_only_in_a_conflict_and_if_it_is_no_protection(
+    path: Path, conflict: Path, is_carried: bool, is_allowed: bool
+) -> None:
+    zone, repaired = Origin("zone", "1"), Origin("zone", "1-1")
     added = FieldEdit(Dot(zone, 1), "added", {path: PRESENT}, frozenset({path}), True, frozenset())
     removed = FieldEdit(Dot(zone, 2), "removed", {}, frozenset({path}), True, frozenset({added}))
     copy = replace(removed, dot=Dot(repaired, 2), past=frozenset({added, removed}), repeats=(added,))
     carrier = replace(added, dot=Dot(Origin("region", "1"), 1), changed=frozenset(), past=frozenset({added}))
+    edits = [added, removed, copy, carrier] if is_carried else [added, removed, copy]
 
-    assert not explain_undone_change([added, removed, copy, carrier], path, PRESENT, has_conflict=True)
-    assert explain_undone_change([added, removed, copy, carrier], path, PRESENT)
-    assert explain_undone_change([added, removed, copy], path, PRESENT, has_conflict=True)
+    assert (not explain_undone_change(edits, path, PRESENT, conflicts=[conflict])) == is_allowed

@@ -16,6 +16,7 @@ from tests.simulation.fields.ledger import (
     PRESENT,
     FieldEdit,
     FieldLedger,
+    Path,
     explain_undone_change,
     flatten,
     list_last_changes,
@@ -53,18 +54,18 @@ def _check_key(ledger: FieldLedger, state: FederationState, key: Key) -> None:
             _check_grants(state, key, edits)
     elif (edits, value.raw) not in ledger.checked_values:
         ledger.checked_values.add((edits, value.raw))
-        fields, has_conflict = flatten(value.body()), _has_conflict(state, key)
+        fields, conflicts = flatten(value.body()), _list_conflicts(state, key)
         for path in sorted(set(fields).union(*(edit.fields for edit in edits))):
             count_examination("I46")
-            if expected := explain_undone_change(edits, path, fields.get(path), has_conflict=has_conflict):
+            if expected := explain_undone_change(edits, path, fields.get(path), conflicts=conflicts):
                 raise InvariantViolated(
                     "I46", f"{state.controller} reads {fields.get(path)} in {path} of {key}, not {expected}"
                 )
 
 
-def _has_conflict(state: FederationState, key: Key) -> bool:
+def _list_conflicts(state: FederationState, key: Key) -> list[Path]:
     merge = merge_fields(key, state.siblings(key), state.rank)
-    return merge is not None and bool(merge.conflicts)
+    return [conflict.path for conflict in merge.conflicts] if merge else []
 
 
 def _check_grants(state: FederationState, key: Key, edits: Collection[FieldEdit]) -> None:
@@ -81,7 +82,7 @@ def _check_grants(state: FederationState, key: Key, edits: Collection[FieldEdit]
         level = sum(grants.has_role(Principal(member), Role(role), key.domain) for role in ROLES) - 1
         is_member = level >= 0
         value = PRESENT if is_member else None
-        expected = explain_undone_change(edits, ("members", member), value, has_conflict=_has_conflict(state, key))
+        expected = explain_undone_change(edits, ("members", member), value, conflicts=_list_conflicts(state, key))
         if expected and (is_member or not may_be_less):
             raise InvariantViolated("I46", f"{state.controller} grants {member} level {level} in {name}: {expected}")
         is_whole = any(change.changed is None for change in role_changes) and len(role_changes) > 1

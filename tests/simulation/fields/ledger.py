@@ -168,16 +168,26 @@ def _iter_carried_originals(edits: Collection[FieldEdit], copy: FieldEdit, path:
     return (each for each in copy.repeats if each.sets(path) and any(each in other.past for other in concurrent))
 
 
+def _is_contested(path: Path, conflicts: Iterable[Path]) -> bool:
+    """Returns whether a conflict covers a field or an object around it. The product names set elements differently."""
+    field = path[:1] if path[0] in SETS else path
+    return any(conflict[: len(field)] == field[: len(conflict)] for conflict in conflicts)
+
+
 def explain_undone_change(
-    edits: Collection[FieldEdit], path: Path, value: Hashable, *, has_conflict: bool = False
+    edits: Collection[FieldEdit], path: Path, value: Hashable, *, conflicts: Iterable[Path] = ()
 ) -> str:
     """Returns the changes that a field's `value` undoes, or an empty string if `edits` allow that value.
 
-    `has_conflict` is true if the key has an open conflict, which reports an overruled change.
+    `conflicts` are the fields of the key's open conflict, which reports their overruled changes.
     """
     changes = list_last_changes(edits, path)
     originals = (original for change in changes for original in _iter_carried_originals(edits, change, path))
-    if has_conflict and any(original.fields.get(path) == value for original in originals):
+    if (
+        _is_contested(path, conflicts)
+        and any(original.fields.get(path) == value for original in originals)
+        and value in _list_protective(path[0], [*(change.fields.get(path) for change in changes), value])
+    ):
         return ""
     copies = [
         edit
