@@ -1,7 +1,6 @@
 """The Helm chart renders objects that a real API server accepts, and configuration that Souverix accepts."""
 
 import json
-import re
 import subprocess
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -182,43 +181,21 @@ def test_only_a_new_release_must_decide_on_backups(helm: Path, cluster: tuple[st
     call(helm, "upgrade", *release, *cluster)
 
 
-def test_only_the_first_installation_of_a_genesis_bootstraps_a_root(
+def test_installing_a_roots_secrets_never_creates_a_federation(
     helm: Path, cluster: tuple[str, ...], tmp_path: Path
 ) -> None:
+    """The Secrets may be those of a root that has lost its cluster."""
     (tmp_path / "templates").mkdir()
     (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: keys, version: 1.0.0}")
+    secret = {"kind": "Secret", "metadata": {"name": "hq-keys"}, "stringData": {"genesis.bin": "old"}}
+    (tmp_path / "templates/keys.yaml").write_text(yaml.safe_dump({"apiVersion": "v1", **secret}))
+    call(helm, "install", "hq-keys", tmp_path, *cluster)
 
-    def store_genesis(genesis: str) -> None:
-        secret = {"kind": "Secret", "metadata": {"name": "hq-keys"}, "stringData": {"genesis.bin": genesis}}
-        (tmp_path / "templates/keys.yaml").write_text(yaml.safe_dump({"apiVersion": "v1", **secret}))
-        call(helm, "upgrade", "--install", "hq-keys", tmp_path, *cluster)
+    values = (f"--values={EXAMPLES['root']}", "--set=controller.keySecret=hq-keys")
+    notes = call(helm, "install", "hq", CHART, *values, *cluster)
 
-    def deploy(verb: str, *options: str) -> list[str]:
-        """Returns the deadlines of the bootstrap containers."""
-        values = (f"--values={EXAMPLES['root']}", "--set=controller.keySecret=hq-keys")
-        call(helm, verb, "hq", CHART, *values, *options, *cluster)
-        return re.findall(
-            r"-ge (\d+) \|\|\s+souverix-controller bootstrap", call(helm, "get", "manifest", "hq", *cluster)
-        )
-
-    def reinstall(*options: str) -> list[str]:
-        call(helm, "uninstall", "hq", *cluster)
-        return deploy("install", *options)
-
-    store_genesis("first")
-    [deadline] = deploy("install")
-    assert deploy("upgrade") == [deadline]
-
-    # A restore installs the release in maintenance mode.
-    store_genesis("restored")
-    assert reinstall("--set=controller.maintenance=true") == deploy("upgrade", "--reset-values") == reinstall() == []
-
-    store_genesis("upgraded")
-    assert deploy("upgrade") == reinstall() == []
-
-    store_genesis("new")
-    assert reinstall()
-    assert "initContainers" not in objects(helm, "root")["StatefulSet", "x-controller"]["spec"]["template"]["spec"]
+    assert "souverix-controller bootstrap" in notes
+    assert "bootstrap" not in call(helm, "get", "manifest", "hq", *cluster)
 
 
 def secrets_in(manifest: str) -> list[str]:

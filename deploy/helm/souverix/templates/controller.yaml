@@ -73,33 +73,6 @@
 {{- end }}
 {{- $_ := set $set "log" $log }}
 {{- $settings := merge $set (deepCopy $component.settings) }}
-{{- /*
-A root may create its event log only in the hour after the first `helm install` of its genesis. The deadline is kept in a
-ConfigMap that outlives the release, so that neither lost volumes nor a reinstallation create another log. Tools that
-only render the chart cannot tell a first installation from a later one. They find no Secret, and permit nothing.
-*/}}
-{{- $bootstrapDeadline := 0 }}
-{{- $keys := lookup "v1" "Secret" .Release.Namespace $component.keySecret }}
-{{- with and (not $component.settings.parent) (dig "data" "genesis.bin" "" $keys) }}
-{{- $record := lookup "v1" "ConfigMap" $.Release.Namespace (printf "%s-bootstrap" $name) }}
-{{- if eq (sha256sum .) (dig "data" "genesis" "" $record) }}
-{{- $bootstrapDeadline = int64 $record.data.deadline }}
-{{- else if and $.Release.IsInstall (not $component.maintenance) }}
-{{- $bootstrapDeadline = now | dateModify "1h" | unixEpoch | int64 }}
-{{- end }}
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: {{ $name }}-bootstrap
-  labels: {{- include "souverix.labels" (list $ "controller") | nindent 4 }}
-  annotations:
-    helm.sh/resource-policy: keep
-data:
-  genesis: {{ sha256sum . | quote }}
-  deadline: {{ quote $bootstrapDeadline }}
----
-{{- end }}
-{{- $bootstraps := and (not $component.maintenance) (lt (now | unixEpoch | int64) $bootstrapDeadline) }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -137,24 +110,8 @@ spec:
       {{- include "souverix.pod" (list . "controller") | nindent 6 }}
       # The controller needs up to 20 seconds to drain RPCs and sessions and to transfer leadership.
       terminationGracePeriodSeconds: 30
-      {{- if or $component.caSecret $bootstraps }}
-      initContainers:
-      {{- end }}
-      {{- if $bootstraps }}
-        - name: bootstrap
-          {{- include "souverix.image" . | nindent 10 }}
-          command: [sh, -c]
-          args:
-            - >-
-              test `date +%s` -ge {{ $bootstrapDeadline }} ||
-              souverix-controller bootstrap --config /etc/souverix/config/$(POD_NAME).toml
-          {{- include "souverix.env" (list . "controller") | nindent 10 }}
-          resources: {{- toYaml $component.resources | nindent 12 }}
-          volumeMounts:
-            - {name: config, mountPath: /etc/souverix/config, readOnly: true}
-            - {name: data, mountPath: /var/lib/souverix/replica}
-      {{- end }}
       {{- if $component.caSecret }}
+      initContainers:
         # Issues a new replica's first certificate. The controller renews it automatically, even after a CA rotation.
         - name: certificate
           {{- include "souverix.image" . | nindent 10 }}
