@@ -14,6 +14,7 @@ from controller.app import assemble
 from controller.config.file import load_config
 from controller.content import content_feed
 from controller.features.replicas import replicator
+from controller.replica.continuity import permit_log_creation
 from controller.rpc.host import Host
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import payload_pb2
@@ -48,6 +49,7 @@ class Replicas:
         #: Stubs that authenticate as an administrator.
         self.stubs: dict[str, Stub] = {}
         self._directory, self._endpoint = directory, endpoint
+        permit_log_creation(directory / "r1")
         self._running: dict[str, contextlib.AsyncExitStack] = {}
 
     async def start(self, name: str) -> Host:

@@ -15,6 +15,7 @@ from controller.features.peers.key_change import KeyChangeReconciler
 from controller.pki.key_sharing import POLL_INTERVAL_S, RECORD_NAME
 from controller.pki.key_store import KeyStore
 from controller.pki.signing import Ed25519Signer
+from controller.replica.continuity import permit_log_creation
 from souverix.v1 import signing_key_pb2
 from tests.support.fakes.memory_controller import ROOT, sign_planned_genesis
 from tests.unit.controller.harness import Controller, as_caller
@@ -32,6 +33,7 @@ async def replicas(tmp_path: Path) -> AsyncIterator[list[Controller]]:
     tree.root = ROOT_KEY
     first = tree.add(ROOT)
     made = []
+    permit_log_creation(tmp_path / "r1")
     async with contextlib.AsyncExitStack() as stack:
         for name in ("r1", "r2", "r3"):
             own = dataclasses.replace(first.config.controller, replica=name, data_dir=tmp_path / name)
