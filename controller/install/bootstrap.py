@@ -7,7 +7,7 @@ import click
 from controller.config.file import load_config
 from controller.config.service import find_service
 from controller.install.host import make_unit_data_directory, report_errors
-from controller.replica.continuity import LAST_SEEN_HEAD_FILE, permit_log_creation
+from controller.replica.continuity import get_last_seen_head_file, permit_log_creation
 from controller.replica.data_format import check_data_format
 from souverix.settings.commands import StrictCommand
 from souverix.settings.options import option
@@ -32,7 +32,8 @@ def bootstrap_command(path: Path) -> None:
         check_data_format(data_dir)
         make_unit_data_directory(data_dir, service)
         with service.as_user():
-            if (data_dir / LAST_SEEN_HEAD_FILE).exists():
+            last_seen = get_last_seen_head_file(data_dir).load()
+            if last_seen is not None and last_seen.head.next_offset:
                 click.echo(f"{controller} has already run with {data_dir}; nothing was changed")
                 return
             permit_log_creation(data_dir)

@@ -5,6 +5,9 @@ import shutil
 import pytest
 
 from controller.eventlog.errors import LogLost
+from controller.eventlog.last_seen_head import LastSeenHead
+from controller.eventlog.port import EMPTY_HASH, Head
+from controller.replica.continuity import get_last_seen_head_file
 from tests.fleet.fleet import Controller, Fleet
 
 
@@ -47,6 +50,16 @@ def test_bootstrap_permits_one_log(fleet: Fleet) -> None:
         file.unlink()
     with pytest.raises(LogLost, match="souverix-controller bootstrap"):
         root.start()
+
+
+def test_a_root_whose_first_start_wrote_nothing_can_be_bootstrapped_again(fleet: Fleet) -> None:
+    root = fleet.root
+    lose_everything_but_the_keys(root)
+    get_last_seen_head_file(root.data_dir).store(LastSeenHead("0" * 32, Head(0, EMPTY_HASH, bytes(16)), 0))
+
+    root.run("bootstrap", "--config", root.settings_file)
+
+    root.start()
 
 
 def test_a_child_is_never_bootstrapped(fleet: Fleet) -> None:
