@@ -19,7 +19,7 @@ from controller.fleet.state_view import exists, summarize_names
 from controller.fleet.twin.domain import is_known_domain
 from controller.fleet.twin.progress import is_revoked
 from federation.errors import VersionSkew
-from federation.events.aspects import DECLARED, EXISTENCE, PLACEMENT
+from federation.events.aspects import ATTENTION_MARK, DECLARED, EXISTENCE, PLACEMENT
 from federation.events.features import FIRST_LEVEL, Feature, get_aspect_level, list_event_features
 from federation.events.identifiers import Key, Lane
 from federation.fields.values import read_value
@@ -35,9 +35,10 @@ from souverix.version import FEATURE_LEVEL
 MAX_NAMES: Final = 10
 
 #: Audit entries and node reports only describe what has happened. A client write copies reports when it moves a node.
+#: A mark on a newer kind of attention item has no effect on an older controller, which never raises that kind.
 _CHECKED_ASPECTS: Final = frozenset(
     aspect for aspect in DECLARED if aspect.lane is not Lane.AUDIT and aspect.options.retention != RETENTION_REPORTS
-)
+).difference((ATTENTION_MARK,))
 
 #: The records that clients edit. Each transition or placement is meant to replace the whole previous record.
 _EDITED_ASPECTS: Final = frozenset(

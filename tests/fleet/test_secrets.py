@@ -8,8 +8,18 @@ import grpc
 import pytest
 
 from controller.fleet.configuration_drift import compute_configuration_hash
+from controller.pki.signing import Ed25519Signer
 from souverix.node.storage.node_secrets import KEY_FILE, WRAPPED_FILE, NodeSecrets, WrappedKeys
-from souverix.v1 import audit_pb2, conflict_pb2, drift_pb2, enrollment_pb2, node_pb2, policy_pb2, rollout_pb2
+from souverix.v1 import (
+    attention_pb2,
+    audit_pb2,
+    conflict_pb2,
+    drift_pb2,
+    enrollment_pb2,
+    node_pb2,
+    policy_pb2,
+    rollout_pb2,
+)
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.node_config import config_file, delivered_config
 from tests.fleet.runtime import Host
@@ -264,3 +274,20 @@ def test_secrets_leave_the_tpm_only_if_the_file_based_certificate_is_accepted(
     assert NodeSecrets(node.data_dir).is_in_tpm != is_accepted
     if is_accepted:
         assert delivered_config(node) == {"password": PASSWORD}
+
+
+def test_an_exposed_file_can_be_snoozed_while_an_old_site_remains(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root, public_key = fleet.root, Ed25519Signer.generate().public_key.hex()
+    root.ctl(f"federation register-child old --public-key {public_key} --feature-level 1")
+    # The node stands in for an agent of release 0.1.0 that has an updater.
+    monkeypatch.setattr("controller.fleet.twin.secret_files._is_exposed_by_default", lambda _: True)
+    fleet.add_node("edge-1")
+    root.ctl("set desired-state edge-1 --secret app:password=-", stdin=f"{PASSWORD}\n")
+    fleet.advance(seconds=15)
+    [item] = root.attention("SECRET_FILE_EXPOSED")
+
+    root.ctl(f"set attention {item.id} --state snoozed --duration 2h --reason upgrading")
+
+    assert not root.attention("SECRET_FILE_EXPOSED", states=[attention_pb2.ATTENTION_STATE_OPEN])
