@@ -5,7 +5,7 @@ import pytest
 
 from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import command_pb2, job_pb2, node_pb2
-from tests.fleet.fleet import Controller, Fleet
+from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.runtime import Host
 from tests.fleet.scripts import SimulatedScripts
 
@@ -211,3 +211,43 @@ def test_a_blank_selection_does_not_select_every_node(fleet: Fleet) -> None:
     spec = job_pb2.JobSpec(action=action, node_filter="")
     with pytest.raises(grpc.RpcError, match=r"spec\.node_filter is blank"):
         root.api.CreateJob(job_pb2.CreateJobRequest(domain="global", job_id="j", spec=spec))
+
+
+@pytest.mark.parametrize(("old", "new"), [("global", "region"), ("region", "global")])
+def test_a_binding_that_is_replaced_during_a_partition_cancels_nothing(fleet: Fleet, old: str, new: str) -> None:
+    root, bob = fleet.root, fleet.add_user("bob")
+    zone = fleet.add_controller("zone", fleet.add_controller("region", level="regional"))
+    zone.ctl("create node n1")
+    root.ctl(f"create role-binding {old}/old --role operator --member user:bob")
+    fleet.advance(seconds=3)
+    command = queue(zone, "n1", bob)
+    fleet.partition(zone)
+
+    root.ctl(f"create role-binding {new}/new --role operator --member user:bob")
+    root.ctl(f"delete role-binding {old}/old")
+    fleet.heal(zone)
+    fleet.advance(seconds=RECONNECT_TIME_S + 5)
+
+    assert "new" in zone.ctl("get role-bindings").out
+    assert outcomes(zone, command) == {"n1": "PENDING"}
+
+
+def test_removing_a_member_aborts_their_jobs(fleet: Fleet, scripts: SimulatedScripts) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    bob, eve = fleet.add_user("bob"), fleet.add_user("eve")
+    node = add_offline_node(fleet, scripts, "n1", zone)
+    root.ctl("create role-binding global/noc --role domain-admin --member user:bob --member user:eve")
+    fleet.advance(seconds=3)
+    jobs = {"global/bobs": bob, "zone/bobs": bob, "zone/eves": eve}
+    for job, user in jobs.items():
+        root.ctl(f"create job {job} --action 'run-script erase'", user=user)
+
+    root.ctl("set role-binding global/noc --member user:eve")
+    fleet.advance(seconds=3)
+    node.start()
+    fleet.advance(seconds=30)
+
+    rollouts = [root.ctl(f"get job {job} -o json").json["job"]["rollout"] for job in jobs]
+    assert [rollout["state"] == "ROLLOUT_STATE_ABORTED" for rollout in rollouts] == [True, True, False]
+    assert "user:bob no longer has the operator role" in rollouts[0]["reason"]
+    assert len(scripts.runs) == 1

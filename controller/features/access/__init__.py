@@ -5,7 +5,7 @@ from functools import partial
 from controller.features.access.api import AccessChecks, RoleBindingMethods
 from controller.features.access.ca_key import CaKeyMonitor
 from controller.features.access.certificates import CertificateReloader
-from controller.features.access.former_operators import FormerOperatorReconciler
+from controller.features.access.former_operators import FormerOperatorCommands, FormerOperatorJobs
 from controller.features.access.monitoring import CertificateExpiry, RevokedCallerMonitor
 from controller.features.access.oidc_audiences import AudiencePublisher
 from controller.features.access.revocation_api import RevocationService
@@ -24,7 +24,8 @@ def install(host: Host) -> None:
     replica, config, authenticator = host.replica, host.config, host.authenticator
     host.serve(access_pb2, RoleBindingMethods(replica), AccessChecks(replica))
     host.serve(revocation_pb2, RevocationService(replica))
-    host.run_on_leader(FormerOperatorReconciler(replica))
+    host.run_on_leader(FormerOperatorCommands(replica))
+    host.run_on_leader(FormerOperatorJobs(replica))
     if authenticator is None:
         return
     host.run_on_leader(AudiencePublisher(replica))

@@ -51,14 +51,15 @@ def _iter_jobs(state: FederationState) -> Iterator[IssuedWork | None]:
     """Yields the unfinished jobs. Yields None for every other job, so that the caller can pause."""
     for domain, subject in sorted(state.iter_subjects_in_all_domains("jobs")):
         job = read_job(state, get_resource_name(domain, subject))
-        if job and _is_unfinished(state, job):
+        if job and is_unfinished(state, job):
             certificate = job.issuer_certificate or IssuerCertificate()
             yield IssuedWork(job.name, domain, job.spec.action, job.author, certificate)
         else:
             yield None
 
 
-def _is_unfinished(state: FederationState, job: Job) -> bool:
+def is_unfinished(state: FederationState, job: Job) -> bool:
+    """Returns whether a job can still start on a node."""
     if job.decisions.has_abort or job.has_expired(wall_clock_ms()):
         return False
     owner = job.rollout.owner

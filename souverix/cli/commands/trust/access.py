@@ -108,7 +108,7 @@ def create_binding(session: Session, name: str, **option_values: Any) -> None:
     BINDINGS.present_write(session, reply, binding.name, "created", option_values)
 
 
-_PENDING_WORK_FATE = "queued commands that no role allows any more are cancelled, but running ones and jobs continue"
+_PENDING_WORK_FATE = "queued commands and jobs that no role allows any more are stopped, but running commands continue"
 
 BINDINGS.add_get()
 BINDINGS.add_describe()
@@ -117,7 +117,7 @@ BINDINGS.add_set(
     after=lambda session, reply: print_pending_work(session, reply.pending_work, _PENDING_WORK_FATE),
 )
 BINDINGS.add_delete(
-    "All members of the binding lose the role. Their queued commands are cancelled, unless another role allows them.",
+    "All members of the binding lose the role. Their queued commands and jobs stop, unless another role allows them.",
     after=lambda session, reply: print_pending_work(session, reply.pending_work, _PENDING_WORK_FATE),
 )
 add_edit(BINDINGS)
