@@ -107,10 +107,10 @@ class PendingGrants:
             raise GrantRejected(reason)
         return grant
 
-    def record_rejection(self, signed_grant: SignedGrant, error: GrantRejected) -> None:
+    def record_rejection(self, domain: str, reason: str) -> None:
         """Reports a bundle's rejected grant at this controller, because no reply crosses the air gap."""
-        if is_valid_id(domain := signed_grant.batches[0].stream.domain):
-            self.rejected[domain] = RejectedGrant(domain, str(error))
+        if is_valid_id(domain):
+            self.rejected[domain] = RejectedGrant(domain, reason)
             if len(self.rejected) > MAX_REJECTED_GRANTS:
                 del self.rejected[next(iter(self.rejected))]
 

@@ -1,5 +1,6 @@
 """Joins and tokens are checked against the present, and not only against the time of the token's creation."""
 
+import shutil
 from collections.abc import Iterator
 
 import pytest
@@ -93,6 +94,38 @@ def test_a_zone_that_an_unaware_revoked_region_has_rebuilt_is_reported(fleet: Fl
     rebuild(fleet, zone)
     fleet.partition(zone)
     fleet.advance(seconds=40)
+    assert not region.attention("REVOKED_CALLER")
+
+
+def test_an_air_gapped_zone_that_a_revoked_region_has_rebuilt_is_reported(fleet: Fleet) -> None:
+    region = fleet.add_controller("region", level="regional")
+    island = fleet.add_air_gapped_controller("island", region)
+    fleet.use_local_admin(region)
+
+    def rebuild_island() -> None:
+        destroy(island)
+        shutil.rmtree(fleet.credentials_of(island.admin))
+        island.join_by_files(replacement_token(island))
+        island.start()
+        fleet.advance(seconds=5)
+        region.send_bundle(island, "--full")
+
+    fleet.partition(region)
+    revoke_region(fleet)
+    rebuild_island()
+    fleet.heal(region)
+    rebuild(fleet, region)
+    region.admin = fleet.root.admin
+    fleet.advance(seconds=45)
+
+    assert "BUNDLE_KEY_REVOKED" in island.send_bundle(region, "--full", code=None).err
+    fleet.advance(seconds=35)
+    [item] = region.attention("REVOKED_CALLER")
+    assert "create token region --child island --replace" in item.next_step
+
+    rebuild_island()
+    island.send_bundle(region, "--full")
+    fleet.advance(seconds=35)
     assert not region.attention("REVOKED_CALLER")
 
 

@@ -34,6 +34,7 @@ from controller.rpc.blobs import check_digest
 from controller.rpc.services import ServicePart
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.scheduling.tasks import cancel_and_wait, open_in_thread, run_uninterrupted
+from controller.sync.bundle.authentication import VoidEndorsement
 from controller.sync.bundle.dry_run import DryRun
 from controller.sync.bundle.exporter import ExportOptions, open_exporter
 from controller.sync.bundle.importer import BundleImporter
@@ -264,6 +265,10 @@ class BundleMethods(ServicePart):
                 yield controller_pb2.ImportBundleResponse(progress=progress)
             with contextlib.nullcontext() if check_only else partial_write("the import"):
                 result = task.result()
+        except VoidEndorsement as error:
+            if not check_only:
+                self._links.grants.record_rejection(error.domain, str(error))
+            raise
         except InvalidBundle as error:
             if error.reason is BundleErrorReason.KEY_UNKNOWN:
                 await self._check_grant(path, error, check_only=check_only)
@@ -337,7 +342,7 @@ class BundleMethods(ServicePart):
             grant = self._links.grants.verify(signed_grant)
         except GrantRejected as error:
             if not check_only:
-                self._links.grants.record_rejection(signed_grant, error)
+                self._links.grants.record_rejection(signed_grant.batches[0].stream.domain, str(error))
             raise InvalidBundle(unknown_key_error.reason, f"{unknown_key_error}; {error}") from error
         if not check_only:
             await self._links.grants.add(grant)

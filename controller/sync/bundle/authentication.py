@@ -14,6 +14,14 @@ from souverix.formats.bundle.reader import BundleReader, UnverifiedBundle
 from souverix.internal.v1.records_pb2 import Genesis
 
 
+class VoidEndorsement(InvalidBundle):
+    """Only a revoked key of this controller vouches for the exporter, which claims to serve `domain`."""
+
+    def __init__(self, domain: str, message: str) -> None:
+        super().__init__(BundleErrorReason.KEY_REVOKED, message)
+        self.domain = domain
+
+
 async def open_bundle(file: BinaryIO, state: FederationState, parent: ParentSection | None) -> BundleReader:
     """Opens a bundle whose signing key chains to a key in `state`, the configured key of `parent`, or the root key.
 
@@ -26,7 +34,7 @@ async def open_bundle(file: BinaryIO, state: FederationState, parent: ParentSect
     anchor_key = new_keys.get(proof.anchor) or find_public_key(proof.anchor)
     # The signature is checked first, so that a forgery that names a former key cannot pass for an outdated bundle.
     reader = await asyncio.to_thread(bundle.open, proof, anchor_key)
-    _check_trusted(state, proof, is_new_root_key=proof.anchor in new_keys)
+    _check_trusted(state, proof, reader.manifest.exporter_domain, is_new_root_key=proof.anchor in new_keys)
     return reader
 
 
@@ -59,16 +67,16 @@ def _find_public_key(state: FederationState, parent: ParentSection | None, key: 
     return configured_key if compute_key_id(configured_key) == key.key_id else b""
 
 
-def _check_trusted(state: FederationState, proof: KeyProof, *, is_new_root_key: bool) -> None:
+def _check_trusted(state: FederationState, proof: KeyProof, exporter_domain: str, *, is_new_root_key: bool) -> None:
     """Raises `InvalidBundle` if the key chain starts at a revoked key or contains an unauthorized endorsement."""
     controller, domain, key_id = proof.anchor
     upstream = state.authority.list_upstream_controllers(state.controller)
     if not is_new_root_key and state.keys.is_revoked(controller, domain, key_id, state.authority):
-        raise InvalidBundle(
-            BundleErrorReason.KEY_REVOKED,
-            f"the bundle relies on key {key_id} of {controller}, which is revoked"
-            + (f"; {VOIDED_REVOCATION_ADVICE}" if controller in upstream else ""),
-        )
+        message = f"the bundle relies on key {key_id} of {controller}, which is revoked"
+        if controller == state.controller and exporter_domain != domain:
+            raise VoidEndorsement(exporter_domain, message)
+        advice = f"; {VOIDED_REVOCATION_ADVICE}" if controller in upstream else ""
+        raise InvalidBundle(BundleErrorReason.KEY_REVOKED, message + advice)
     if state.keys.is_retired(controller, domain, key_id):
         raise InvalidBundle(
             BundleErrorReason.KEY_REVOKED,

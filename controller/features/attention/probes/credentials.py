@@ -6,7 +6,13 @@ from datetime import datetime
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import Cadence, ProbeContext, probe
 from controller.fleet.attention.rules import AttentionLimits, Severity
-from controller.fleet.attention.signals import CaKeySignal, CertificateSignal, ProviderKeysSignal, UnknownCaCaller
+from controller.fleet.attention.signals import (
+    CaKeySignal,
+    CertificateSignal,
+    ProviderKeysSignal,
+    RejectedGrant,
+    UnknownCaCaller,
+)
 from controller.fleet.revocation.entries import RevokedCaller
 from federation.events.aspects import KEY_GRANT
 from federation.events.chain import compute_key_id
@@ -156,33 +162,42 @@ def probe_revoked_callers(context: ProbeContext) -> Iterator[Condition]:
 def probe_void_replacements(context: ProbeContext) -> Iterator[Condition]:
     """Reports each child that this controller's revoked predecessor seems to have replaced.
 
-    Such a replacement has no effect, so the log has the child's earlier keys, and the child cannot connect. Its own
-    attention queue is no help, because clients do not trust a host whose CA a revoked controller has signed.
+    Such a replacement has no effect, so the log has the child's earlier keys, and its calls and bundles are rejected.
+    Its own attention queue is no help, because clients do not trust a host whose CA a revoked controller has signed.
     """
     state = context.replica.state
     callers = {caller.domain: caller for caller in context.signals.read(UnknownCaCaller)}
+    exporters = {grant.domain for grant in context.signals.read(RejectedGrant)}
     revoked_incarnation = state.validity.restrictions.revoked_incarnation(context.controller)
-    if not callers or not revoked_incarnation or context.replica.recovery.forbids(Action.GRANT_SIGNING_KEY):
+    if not (revoked_incarnation and (callers or exporters)):
+        return
+    if context.replica.recovery.forbids(Action.GRANT_SIGNING_KEY):
         return
     for peer in context.peers():
         caller, subject = callers.get(peer.domain), f"controllers/{peer.controller}"
-        if caller is None or peer.role is not PeerRole.CHILD:
+        if peer.role is not PeerRole.CHILD or peer.phase is SyncPhase.SYNCING:
             continue
-        has_connected = peer.phase is SyncPhase.SYNCING or (peer.last_seen_ms or 0) > caller.last_ms
+        if caller is not None and (peer.last_seen_ms or 0) <= caller.last_ms:
+            since_ms, evidence = caller.first_ms, f"a host calls as {peer.controller} with an unknown CA"
+            alternative = "find the caller's address in the audit log, and block it"
+        elif peer.domain in exporters:
+            since_ms, evidence = context.now_ms, f"a bundle claims to come from {peer.controller} with an untrusted key"
+            alternative = "find out who has exported that bundle"
+        else:
+            continue
         has_new_key = any(
             grant.origin.controller == context.controller and grant.origin.incarnation > revoked_incarnation
             for grant in state.siblings(Key(peer.domain, subject, KEY_GRANT))
         )
-        if not has_connected and not has_new_key:
+        if not has_new_key:
             yield Condition(
                 REVOKED_CALLER,
                 peer.domain,
                 subject,
                 Severity.HIGH,
-                caller.first_ms,
-                f"a host calls as {peer.controller} with an unknown CA. If you replaced {peer.controller} at the "
-                f"former, revoked host of {context.controller}, that had no effect, so replace it again. Otherwise, "
-                "find the caller's address in the audit log, and block it",
+                since_ms,
+                f"{evidence}. If you replaced {peer.controller} at the former, revoked host of {context.controller}, "
+                f"that had no effect, so replace it again. Otherwise, {alternative}",
                 f"souverixctl create token {context.domain} --child {peer.domain} --replace --reason TEXT",
             )
 
