@@ -5,10 +5,11 @@ import subprocess
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
-from controller.eventlog.errors import LogUnavailable
+from controller.eventlog.errors import LogRequestRejected, LogUnavailable
 from controller.eventlog.etcd.client import Etcd
 from controller.eventlog.etcd.errors import AccessDenied, SpaceExceeded
 from souverix.v1 import node_pb2
@@ -90,6 +91,17 @@ async def test_usage_is_known_if_only_the_root_role_may_read_the_status(
 
     assert usage.quota_bytes == QUOTA_BYTES
     assert usage.file_bytes > QUOTA_BYTES / 2 > usage.free_bytes
+
+
+async def test_usage_is_rejected_if_the_metrics_are_hidden_too(
+    etcd: EtcdProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Etcd, "status", AsyncMock(side_effect=AccessDenied("etcdserver: permission denied")))
+    monkeypatch.setattr(Etcd, "read_sizes_from_metrics", AsyncMock(return_value=None))
+
+    async with open_etcd_log(etcd.endpoint) as log:
+        with pytest.raises(LogRequestRejected):
+            await log.space()
 
 
 def test_node_status_is_last_known_while_the_alarm_keeps_a_controller_from_leading(tmp_path: Path) -> None:

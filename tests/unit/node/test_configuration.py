@@ -66,6 +66,16 @@ def test_plaintext_secret_appears_only_in_the_file(store: ConfigurationStore, tm
     assert applied.document == declared
 
 
+def test_only_the_agent_can_read_a_document_with_a_secret(store: ConfigurationStore, tmp_path: Path) -> None:
+    store.apply("n", {"port": 1.0}, NOW_US)
+    file = tmp_path / "config/n.json"
+    file.chmod(0o644)
+
+    store.apply("n", {"password": secret(tmp_path, "correct horse")}, NOW_US)
+
+    assert file.stat().st_mode & 0o777 == 0o600
+
+
 def test_manually_changed_secret_is_detected_but_not_revealed(store: ConfigurationStore, tmp_path: Path) -> None:
     applied = store.apply("n", {"password": secret(tmp_path, "correct horse")}, NOW_US)
     (tmp_path / "config/n.json").write_text('{"password": "hunter2"}')

@@ -3,6 +3,7 @@
 from contextlib import aclosing
 from io import BytesIO
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -10,12 +11,15 @@ from controller.errors.exceptions import ServiceError
 from controller.features.enrollment import replicas as admitting
 from controller.features.enrollment.listener import EnrollmentListener
 from controller.fleet.enrollment.errors import EnrollmentRejected
+from controller.replica import data_levels
+from federation.errors import VersionSkew
 from souverix.agent.v1 import join_pb2
 from souverix.formats.backup.layout import FILES, TRUST_BUNDLE
 from souverix.formats.backup.reader import BackupReader
 from souverix.trust.keys import EncryptionKey
 from souverix.v1 import enrollment_pb2
 from souverix.v1.trust_pb2 import TrustBundle
+from souverix.version import FEATURE_LEVEL
 from tests.process.controller.replicas.replicated import Replicas
 from tests.unit.controller.harness import as_caller
 from tests.unit.controller.single_controllers import expect_rpc_error
@@ -64,6 +68,18 @@ async def test_used_token_returns_no_keys_after_its_creator_loses_the_role(
     monkeypatch.setattr(replicas.hosts["r1"].replica.authorizer, "allows", lambda *_: False)
     with pytest.raises(EnrollmentRejected, match="no longer has the fleet-admin role"):
         await count_streamed_bytes(join(replicas, request))
+
+
+async def test_a_replica_joins_only_under_data_that_it_can_apply(
+    replicas: Replicas, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    request = request_with(await token_for(replicas, "r2"), "127.0.0.2")  # Release 0.1.0 sends no build.
+    monkeypatch.setattr(data_levels, "find_data_level", AsyncMock(return_value=FEATURE_LEVEL))
+    with pytest.raises(VersionSkew, match=f"requires feature level {FEATURE_LEVEL}"):
+        await count_streamed_bytes(join(replicas, request))
+
+    request.build.feature_level = FEATURE_LEVEL
+    assert await count_streamed_bytes(join(replicas, request))
 
 
 async def test_join_response_includes_the_trust_bundle(replicas: Replicas, monkeypatch: pytest.MonkeyPatch) -> None:
