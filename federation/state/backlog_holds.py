@@ -50,9 +50,15 @@ class BacklogHold:
     start_hlc: int
     spans: Mapping[StreamId, range]
     awaits_volumes: bool = False
+    lag_hlc: int = 0
 
     def __hash__(self) -> int:
         return hash((self.link, self.start_hlc))
+
+    @property
+    def parent_hlc(self) -> int:
+        """When the backlog began, by the clock that also dates the parent's bundles."""
+        return self.start_hlc + self.lag_hlc
 
     def covers(self, domain: str, write: Write) -> bool:
         """Returns whether a write in `domain` is part of the backlog, or edits a value that is, and may repeat it."""
@@ -94,7 +100,8 @@ def add_hold(holds: BacklogHolds, new_hold: BacklogHold) -> BacklogHolds:
         return (*holds, new_hold)
     extended = _truncate(_extend(earlier[-1], new_hold), free_bytes + _estimate_bytes(earlier[-1]))
     # Neither a lift nor a bundle that precedes the new backlog may release it.
-    extended = replace(extended, start_hlc=max(extended.start_hlc, new_hold.start_hlc))
+    start_hlc, parent_hlc = max(extended.start_hlc, new_hold.start_hlc), max(extended.parent_hlc, new_hold.parent_hlc)
+    extended = replace(extended, start_hlc=start_hlc, lag_hlc=parent_hlc - start_hlc)
     return tuple(extended if hold is earlier[-1] else hold for hold in holds)
 
 
@@ -111,7 +118,9 @@ def holds_to_message(holds: Iterable[BacklogHold]) -> records_pb2.BacklogHolds:
     """Encodes holds."""
     message = records_pb2.BacklogHolds()
     for hold in holds:
-        entry = message.holds.add(link=hold.link, start_hlc=hold.start_hlc, awaits_volumes=hold.awaits_volumes)
+        entry = message.holds.add(
+            link=hold.link, start_hlc=hold.start_hlc, awaits_volumes=hold.awaits_volumes, lag_hlc=hold.lag_hlc
+        )
         for stream, span in hold.spans.items():
             entry.spans.add(stream=stream_to_message(stream), first_sequence=span[0], last_sequence=span[-1])
     return message
@@ -129,6 +138,7 @@ def holds_from_message(message: records_pb2.BacklogHolds) -> BacklogHolds:
                 if span.first_sequence <= span.last_sequence
             },
             entry.awaits_volumes,
+            entry.lag_hlc,
         )
         for entry in message.holds
     )

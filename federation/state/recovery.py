@@ -58,6 +58,7 @@ class Action(Enum):
     MOVE_DOMAIN = "continue a domain move"
     END_REVOKED_STREAMS = "decide which events of a revoked controller are valid"
     SET_CHILD_TARGET = "tell a restored child how far it must catch up"
+    END_INHERITED_HOLDS = "tell a child that an upstream backlog is complete"
 
 
 _AFTER_ANY_LOSS = frozenset({Action.ASSUME_COMPLETE_LOG})
@@ -73,6 +74,7 @@ _WHILE_MEMBERS_ARE_IN_DOUBT = _WHILE_PEERS_RETURN_EVENTS | {
     Action.MOVE_DOMAIN,
     Action.END_REVOKED_STREAMS,
     Action.SET_CHILD_TARGET,
+    Action.END_INHERITED_HOLDS,
 }
 
 FORBIDDEN_BY_PHASE: Mapping[Phase, frozenset[Action]] = {

@@ -6,13 +6,15 @@ busy link would then never catch up.
 
 A hold normally ends when the child has all of its events. That may never happen: the parent can have lost the rest in a
 restore, or the child can reject a stream. So the child also ends the holds of every link that is no longer announced.
+A restored parent may have lost its own holds, so it announces every upstream link until it has caught up.
 """
 
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from federation.events.identifiers import Lane, StreamId
+from federation.events.identifiers import Identity, Lane, StreamId
 from federation.state.backlog_holds import BacklogHold, BacklogHolds, add_hold, holds_to_message
+from federation.state.recovery import Action, RecoveryStatus
 from federation.sync.link_scope import LinkScope
 from souverix.internal.v1 import sync_pb2
 
@@ -37,7 +39,15 @@ def build_backlog_hold(scope: LinkScope, is_sent: _IsSent, child_positions: Mapp
 def list_bundle_holds(scope: LinkScope, child_positions: Mapping[StreamId, int]) -> BacklogHolds:
     """Returns the holds for a bundle that is exported now: first that of its own backlog, even if that is empty."""
     inherited = (hold.restrict(scope.is_sent) for hold in scope.state.backlog_holds)
-    return build_backlog_hold(scope, scope.is_sent, child_positions), *inherited
+    return build_backlog_hold(scope, scope.is_sent, child_positions), *inherited, *_list_doubtful_links(scope)
+
+
+def _list_doubtful_links(scope: LinkScope) -> BacklogHolds:
+    """Returns an empty hold for each upstream link whose hold a restore may have lost, so that the child keeps it."""
+    identity = Identity(scope.own_controller, scope.own_domain, scope.state.get_own_incarnation())
+    if not RecoveryStatus(scope.state, identity).forbids(Action.END_INHERITED_HOLDS):
+        return ()
+    return tuple(BacklogHold(link, 0, {}) for link in (scope.table.get_path(scope.own_domain) or ())[1:])
 
 
 class HoldAnnouncer:
@@ -48,6 +58,7 @@ class HoldAnnouncer:
         self._holds = add_hold((), build_backlog_hold(scope, is_sent, acked))
         self._announced_holds: BacklogHolds | None = None
         self._own_holds: BacklogHolds = ()
+        self._doubtful_links = _list_doubtful_links(scope)
 
     @property
     def is_child_waiting(self) -> bool:
@@ -72,10 +83,12 @@ class HoldAnnouncer:
         if self._own_holds is not self._scope.state.backlog_holds:
             self.inherit_holds()
         self._holds = tuple(hold for hold in self._holds if not self._has_ended(hold, is_at_rest))
-        if self._holds == self._announced_holds:
+        if self._doubtful_links:
+            self._doubtful_links = _list_doubtful_links(self._scope)
+        if (holds := self._holds + self._doubtful_links) == self._announced_holds:
             return []
-        self._announced_holds = self._holds
-        return [sync_pb2.Frame(backlog_holds=holds_to_message(self._holds))]
+        self._announced_holds = holds
+        return [sync_pb2.Frame(backlog_holds=holds_to_message(holds))]
 
     def _has_ended(self, hold: BacklogHold, is_at_rest: Callable[[], bool]) -> bool:
         if hold.is_complete(lambda stream: self._acked.get(stream, 0)):

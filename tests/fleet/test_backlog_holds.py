@@ -411,3 +411,42 @@ def test_an_interrupted_import_holds_commands_until_it_is_repeated_or_lifted(
         assert "releases commands/" in site.ctl("command apply-desired n1 --lift-hold --yes").err
         sites.wait_until(lambda: node.restarts, timeout_s=30)
         assert "incomplete sync" not in site.ctl("federation status").out
+
+
+def test_a_zone_keeps_an_inherited_hold_until_its_restored_region_has_caught_up(
+    sites: Sites, sent: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root, region = sites.fleet.root, sites.fleet.add_controller("region", level="regional")
+    zone = sites.fleet.add_controller("zone", region)
+    node = sites.add_node("n1", zone)
+    disconnect(sites, region)
+    backup = region.back_up()
+    root.ctl("command cancel --reason mistake", restart(root, node))
+    sync_until_withdrawal(sites, region, monkeypatch)
+
+    region.restore(backup)
+    sites.wait(RECONNECT_TIME_S + 60)
+    assert list_reasons(zone) == ["WAITS_FOR_BACKLOG"]
+
+    sites.fleet.heal(region)
+    sites.wait(RECONNECT_TIME_S + 35)
+    assert not sent
+    assert not zone.attention("BACKLOG_HELD")
+
+
+def test_held_tags_do_not_add_a_node_to_a_job(sites: Sites, sent: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    root, zone = sites.fleet.root, sites.fleet.add_controller("zone")
+    sites.add_node("n1", zone)
+    sites.add_node("n2", zone, rack="a").host.stop()  # It keeps the job open.
+    root.ctl("create job zone/bounce --action 'restart sip' --filter 'labels.rack = a' --soak-time 10s --yes")
+    sites.wait(5)
+    disconnect(sites, zone)
+    sent.clear()
+    root.ctl("label node n1 rack=a")
+    root.ctl("label node n1 rack=mistake")
+
+    sync_until_withdrawal(sites, zone, monkeypatch)
+    sites.wait(60)
+
+    assert zone.node("n1").spec.labels["rack"] == "a"
+    assert not sent

@@ -146,7 +146,10 @@ def test_a_child_inherits_the_hold_of_a_domain_that_the_backlog_declares(root: M
     assert list_held(zone, backlog[:1], "rack") == [True]
 
 
-def test_an_older_bundle_does_not_end_a_hold(root: MemoryController, child: MemoryController) -> None:
+@pytest.mark.parametrize("lag_ms", [0, 86_400_000])
+def test_an_older_bundle_does_not_end_a_hold(root: MemoryController, child: MemoryController, lag_ms: int) -> None:
+    root.now_ms += lag_ms
+    write(root, 1)
     scope = connect_and_sync(child, root)[1].session.scope
     old_hold, *_ = list_bundle_holds(scope, {})
     write(root, 2)
