@@ -147,7 +147,7 @@ async def run_supervisor(invocation: Invocation, cancelled: asyncio.Event) -> Re
             return await _exchange(channel, invocation, cancelled, invocation.timeout_s)
         finally:
             if await process.wait():  # The supervisor was killed before it could stop the script.
-                await asyncio.to_thread(kill_orphans, run_id)
+                await asyncio.to_thread(kill_orphans, run_id, process.pid)
 
 
 async def _exchange(

@@ -94,7 +94,7 @@ class _Run:
                 stdin=subprocess.DEVNULL,
                 stdout=stdout,
                 stderr=stderr,
-                start_new_session=True,
+                process_group=0,  # The shared session identifies the script's processes if this one is killed.
             )
         except OSError as error:
             hint = "; check its #! line" if error.errno in (errno.ENOENT, errno.ENOEXEC) else ""

@@ -76,7 +76,7 @@ def _hand_over(connection: socket.socket, command: Sequence[str], slots: threadi
             environment = os.environ | {RUN_VARIABLE: run_id}
             process = subprocess.Popen(command, stdin=connection.fileno(), env=environment, start_new_session=True)
             if process.wait():  # The process was killed before it could stop the script.
-                kill_orphans(run_id)
+                kill_orphans(run_id, process.pid)
     except OSError as error:
         EventLog().error("script_socket_failed", cause=error)
     finally:

@@ -211,13 +211,18 @@ def _truncate_if_oversized(descriptor: int) -> None:
         os.ftruncate(descriptor, 0)  # Writers keep their offsets, so the file becomes sparse.
 
 
-def kill_orphans(run_id: str) -> None:
+def kill_orphans(run_id: str, session_id: int | None = None) -> None:
     """Kills the orphans of an interrupted updater run: all processes with this `SOUVERIX_RUN` in their environment.
 
-    Otherwise two runs of the same updater could write the same files concurrently.
+    Otherwise two runs of the same updater could write the same files concurrently. `session_id` also selects the
+    processes of a session whose leader has just exited, even if they have cleared their environment.
     """
     marker = f"{RUN_VARIABLE}={run_id}".encode()
-    while orphan_pids := [pid for pid in _process_ids() if marker in _read_environment(pid)]:
+
+    def is_orphan(pid: int) -> bool:
+        return marker in _read_environment(pid) or _is_running_in_session(pid, session_id)
+
+    while orphan_pids := list(filter(is_orphan, _process_ids())):
         for pid in orphan_pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
@@ -226,6 +231,14 @@ def kill_orphans(run_id: str) -> None:
 
 def _process_ids() -> list[int]:
     return [int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdecimal()]
+
+
+def _is_running_in_session(pid: int, session_id: int | None) -> bool:
+    try:
+        # A zombie has no working directory, and that of another user's process is hidden. Neither can be killed.
+        return os.getsid(pid) == session_id and bool(Path(f"/proc/{pid}/cwd").readlink())
+    except OSError:
+        return False
 
 
 def _read_environment(pid: int) -> list[bytes]:

@@ -241,8 +241,11 @@ async def test_a_signal_to_the_supervisor_is_an_interruption_and_not_a_failure(n
     assert not node.list_survivors()
 
 
-async def test_the_script_of_a_killed_supervisor_is_killed(node: Node) -> None:
-    node.write("echo $$ > $PIDS; echo $PPID > $PIDS.supervisor; touch $PIDS.ready; exec sleep 1000")
+@pytest.mark.parametrize("launcher", ["", "env -i"])
+async def test_the_script_of_a_killed_supervisor_is_killed(node: Node, launcher: str) -> None:
+    node.write(
+        f'echo $$ > $PIDS; echo $PPID > $PIDS.supervisor; exec {launcher} /bin/sh -c "touch $PIDS.ready; exec sleep 60"'
+    )
     task = await node.start_family()
     node.signal_supervisor(signal.SIGKILL)
     with pytest.raises(ScriptInterrupted):
