@@ -175,6 +175,9 @@ class Dispatcher:
 
     def _on_notice(self, link: Link, target: DeliveryTarget, notice: nodelink_pb2.CommandResult) -> None:
         if notice.reason == RUNNING:
+            if self._replica.state.winner(Key(link.domain, get_command_subject(target.command_id), COMMAND)):
+                # After an inbox overflow, the delivery no longer shows that the script runs and needs its permit.
+                link.running_changes |= {target.command_id}
             self._enqueue(ScriptStarted(target, notice.timeout.seconds * 1000 + notice.timeout.nanos // 1_000_000))
         elif notice.reason in (INTERRUPTED, NOT_STARTED) and len(target.command_id) <= MAX_ID_LENGTH:
             link.held_commands -= {target.command_id}

@@ -105,3 +105,19 @@ def test_an_old_agents_read_only_script_does_not_block_the_group_after_a_reconne
     pair.run("b", "reindex", seconds=5)
 
     assert pair.list_running() == ["a", "b"]
+
+
+def test_a_running_script_keeps_its_permit_when_the_dispatchers_inbox_overflows(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pair.run("a", "reindex", seconds=5)
+    pair.zone.ctl("set domain zone --freeze '2020-01-01/2099-01-01 election' --yes")
+    with monkeypatch.context() as patch:
+        patch.setattr("controller.nodelink.command_dispatch.MAX_INBOX", 0)
+        pair.fleet.add_node("c", pair.zone)
+        pair.fleet.advance(seconds=5)
+
+    pair.zone.ctl("command run-script b --script reindex --ttl 2h --override-constraints outage")
+    pair.fleet.advance(seconds=180)
+
+    pair.check_that_b_follows_a()
