@@ -94,7 +94,7 @@ from souverix.internal.v1 import records_pb2
 from souverix.v1 import node_pb2, observation_pb2
 
 #: Increment this whenever the same records produce a different summary, for example when the drift rules change.
-SUMMARY_VERSION = 26
+SUMMARY_VERSION = 27
 
 #: Clock skew is clamped to this value (68 years) to fit its column.
 MAX_AHEAD_S = 2**31 - 1

@@ -5,13 +5,16 @@ from typing import Any, NamedTuple
 
 from controller.auth.caller import Caller
 from controller.features.nodes.waits import NodeWaits
+from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.backlog_holds import AWAITS_BACKLOG, is_node_held
 from controller.fleet.assignment.membership import move_assigned_node
-from controller.fleet.assignment.record import find_step_in_progress, read_assignment
+from controller.fleet.assignment.record import find_step_in_progress
 from controller.fleet.drift_waivers import check_waiver, with_waiver, without_waiver
 from controller.fleet.enrollment.enrollments import has_enrolled
 from controller.fleet.gauges.outbox import publish_reports
 from controller.fleet.lifecycle.stages import LifecycleStage, get_lifecycle_stage
+from controller.fleet.revisions.history import PolicyHistory
+from controller.fleet.rollouts.domain_rollouts import DomainRollout, may_hold_slots
 from controller.fleet.state_view import StateView, committed_state, timestamp
 from controller.fleet.twin.connectivity import get_reported_until_ms
 from controller.fleet.twin.domain import check_domain
@@ -104,7 +107,7 @@ class NodeWrites(ServicePart):
 
         def decide(context: WriteContext, location: LocatedNode) -> None:
             check_domain(context.proposal, target_domain)
-            _check_not_updating(context.proposal, location)
+            _check_not_updating(context.proposal, location, target_domain)
             _check_hold_follows(context.proposal, location, target_domain)
             freshness = get_current_freshness(self._replica)
             # The move copies only published reports, and a held gauge may violate the target domain's limits.
@@ -335,13 +338,35 @@ def _check_hold_follows(state_view: StateView, location: LocatedNode, target_dom
         )
 
 
-def _check_not_updating(state_view: StateView, location: LocatedNode) -> None:
-    """Raises `WrongState` if a rollout is updating the node. Moving it would free its disruption budget slot
-    too early.
-    """
-    step = find_step_in_progress(read_assignment(state_view, location.placement.domain, location.subject))
-    if step is not None:
+def _check_not_updating(state_view: StateView, location: LocatedNode, target_domain: str) -> None:
+    """Raises `WrongState` if a rollout may be updating the node, because a move would free its slot too early."""
+    node = Assignments(state_view, location.placement.domain).read_node(location.subject)
+    if step := find_step_in_progress(node.record):
         raise WrongState(
             f"cannot move {location.subject} while {step.source} is updating it; retry when the update has finished",
             subject=location.subject,
         )
+    state = committed_state(state_view)
+    if state.authority.is_master_of_record(state.controller, node.domain):
+        return
+    for policy, history in node.assignments.staged.items():
+        if state.authority.is_within(target_domain, history.owner) and _may_have_started_step(node, history):
+            raise WrongState(
+                f"cannot move {location.subject}, because {policy} may be updating it in domain {node.domain}",
+                subject=location.subject,
+                next_step="retry when the node has been updated, or pause the rollout first",
+            )
+
+
+def _may_have_started_step(node: AssignedNode, history: PolicyHistory) -> bool:
+    """Returns whether a node is due for a step, and its controller may have a slot to start that step on its own.
+
+    A pause counts even if it has not arrived, so that the nodes of a lost zone can still be moved.
+    """
+    target = history.target
+    if target is None or target.is_paused or node.holds_target(history.name):
+        return False
+    domain_rollout = DomainRollout(node.domain, history.owner, history.subject)
+    return bool(node.find_components_to_update(history.name, target.id)) and may_hold_slots(
+        node.state_view, domain_rollout
+    )

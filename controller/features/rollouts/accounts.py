@@ -8,6 +8,7 @@ and `children` are its neighbors' records, and `parent` is None in a lead domain
 from collections.abc import Container, Sequence
 
 from controller.features.rollouts.budget import Account, Ledger, allocate_slots
+from controller.fleet.rollouts.domain_rollouts import holder_domain
 from souverix.internal.v1.records_pb2 import DomainRolloutRecord, RolloutAccount
 
 
@@ -71,11 +72,6 @@ def has_slots(record: DomainRolloutRecord) -> bool:
     return bool(record.used or record.needed) or any(
         map(outstanding_slots, (*record.upstream.values(), *record.downstream.values()))
     )
-
-
-def holder_domain(holder: str) -> str:
-    """Returns the domain part of a slot holder ID, which has the form "domain/controller/incarnation/term"."""
-    return holder.partition("/")[0]
 
 
 def write_off(

@@ -13,7 +13,6 @@ from typing import Final, NamedTuple
 from controller.features.rollouts.accounts import (
     free_written_off,
     has_slots,
-    holder_domain,
     outstanding_slots,
     rebalance_slots,
     reclaim_from_sites,
@@ -43,7 +42,7 @@ from controller.features.rollouts.waits import merge_waits, select_blocking_wait
 from controller.fleet.assignment.backlog_holds import AWAITS_BACKLOG
 from controller.fleet.revisions.decisions import MAX_APPLIED_REVISIONS, has_remaining_work
 from controller.fleet.revisions.sites import has_manual_link, list_connected_subtree
-from controller.fleet.rollouts.domain_rollouts import DomainRollout
+from controller.fleet.rollouts.domain_rollouts import DomainRollout, holder_domain
 from controller.fleet.rollouts.preconditions import explain_missing_release, why_release_changed
 from controller.fleet.rollouts.strategy import aborts_on_failure, disruption_budget
 from controller.fleet.state_view import summarize_names

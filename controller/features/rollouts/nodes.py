@@ -556,7 +556,20 @@ def _classify_for_policy(
         return NodeClass("deferred", has_slot=has_slot, is_behind=True, changes=True)
     if policy_status is None or policy_status.holds_target:
         return _classify_at_target(policy_status, step, history.target)
-    is_broken = step.state in BROKEN_PHASES
+    is_broken, other_steps = step.state in BROKEN_PHASES, list_other_steps(assignment, history.name)
+    if policy_status.is_leaving:
+        return NodeClass(
+            "ready" if can_be_overtaken(other_steps) else "deferred",
+            has_slot=has_slot,
+            is_behind=True,
+            may_step=True,
+            revision=policy_status.pinned,
+            needs_update=True,
+            is_rollback=True,
+            is_busy=bool(other_steps),
+            touched=tuple(policy_status.components),
+            pinned_revision=policy_status.pinned,
+        )
     assigned_revision = read_revision(state_view, history, policy_status.pinned) if policy_status.pinned else None
     is_aborted = assigned_revision is not None and assigned_revision.is_aborted
     revision = choose_revision(
@@ -567,7 +580,6 @@ def _classify_for_policy(
         revision = choose_rollback(history, assigned_revision, step.previous_revision)
     # Only a failed step that is due for a retry leaves a node behind the revision that it has pinned.
     may_retry = policy_status.pinned == target and not (history.target and history.target.is_paused)
-    other_steps = list_other_steps(assignment, history.name)
     is_blocked = not can_be_overtaken(other_steps) or (
         policy_status.blocker and (revision == target or not is_rollback)
     )

@@ -392,9 +392,38 @@ class AssignedNode:
         """Returns whether the rollout of a policy has nothing to assign to the node."""
         history = self.assignments.histories[policy]
         if self.is_at_revision(policy, target := id_or_empty(history.target)):
-            return not (self.awaits_retry(policy) and self.pinned_revision(policy) == target)
+            is_retry_due = self.awaits_retry(policy) and self.pinned_revision(policy) == target
+            return not (is_retry_due or self.find_queued_components(policy))
+        return self._is_ahead_of_target(policy)
+
+    def _is_ahead_of_target(self, policy: str) -> bool:
         pinned_revision = self.assignments.revision(policy, self.pinned_revision(policy))
-        return pinned_revision is not None and history.is_ahead_of_target(pinned_revision)
+        return pinned_revision is not None and self.assignments.histories[policy].is_ahead_of_target(pinned_revision)
+
+    def has_slot(self, policy: str) -> bool:
+        """Returns whether the node counts against a policy's disruption budget."""
+        return (find_step(self.record, policy) or Step()).state in UNAVAILABLE
+
+    def find_queued_components(self, policy: str) -> set[str]:
+        """Returns the components whose assigned spec waits only for a step of a policy (`queueing.py`)."""
+        names = [name for name, source in self.record.queued_components.items() if source == policy]
+        history = self.assignments.staged.get(policy) if names else None
+        if history is None or history.target is None or history.is_fully_deleted or self._is_ahead_of_target(policy):
+            return set()  # No step is coming.
+        overrides = self.declaration.override.components
+        return {
+            expected.name
+            for expected in self.expected_components(self.rendered, names)
+            if not (self.is_running(expected) or is_down(self.report, expected.name))
+            and not overrides.get(expected.name, ComponentSpec()).target_version
+        }
+
+    def is_leaving(self, policy: str) -> bool:
+        """Returns whether a policy no longer selects the node, which waits for the step that takes it out."""
+        if not self.find_queued_components(policy):
+            return False
+        revisions = (self.pinned_revision(policy), id_or_empty(self.assignments.histories[policy].target))
+        return not any(self.is_selected_by(policy, revision) for revision in revisions)
 
     def awaits_retry(self, policy: str) -> bool:
         """Returns whether the node's last step of a policy has failed, and needs a new step without a new revision.
@@ -654,6 +683,7 @@ class AssignedNode:
         component is broken or is being updated. `in_flight` lists the components that are being updated.
         """
         names = self.differing_components(policy, revision) | self._find_components_to_retry(policy, revision)
+        names |= self.find_queued_components(policy)
         if not names:
             return []
         unreliable_names = set(in_flight)

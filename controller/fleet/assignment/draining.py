@@ -23,6 +23,7 @@ def undo_step(node: AssignedNode, step: Step, now_ms: int) -> None:
             node.pin(source, replaced_revision)
         else:
             node.unpin(source)
+    node.record.queued_components.update(step.dequeued_components)
     if step.interrupts_soak:
         _restore_overtaken_pins(node, step)
     if (replaced_step := node.record.replaced_steps.get(step.id)) is None:

@@ -6,6 +6,7 @@ a node writes them in the same commit. After a retag, only the controller that m
 
 The exception is a running node that a retag adds to a policy. That node is serving, so it starts without a revision,
 and the rollout updates it in a step like any other late node: in wave order, within the budget, and counting a failure.
+A running node that a retag takes out of a policy gets its new pins at once, but changes in a step (`queueing.py`).
 """
 
 from collections.abc import Iterable, Sequence
@@ -13,6 +14,7 @@ from copy import deepcopy
 from typing import Any
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
+from controller.fleet.assignment.queueing import queue_retagged_components
 from controller.fleet.assignment.record import (
     EXCLUSION_PREFIX,
     LAST_GENERATION,
@@ -67,15 +69,16 @@ def reassign_if_retagged(node: AssignedNode) -> bool:
     def list_selecting(policy: str) -> list[str]:
         return [revision for revision in revisions[policy] if node.is_selected_by(policy, revision)]
 
-    old_selection, old_policies = {policy: list_selecting(policy) for policy in revisions}, node.effective.policies
+    old_selection, old_state = {policy: list_selecting(policy) for policy in revisions}, node.effective
     node.record_current_tags()
     changed_policies = [policy for policy in revisions if list_selecting(policy) != old_selection[policy]]
     is_running = bool(node.report.actual.ByteSize())
     if not (is_running and _pin_running_revisions(node, changed_policies)):
         pin_stable(node, changed_policies)
-        for policy in _find_additions(old_policies, node.effective.policies) if is_running else ():
+        for policy in _find_additions(old_state.policies, node.effective.policies) if is_running else ():
             if policy in changed_policies:
                 node.unpin(policy)
+    queue_retagged_components(node, old_state, changed_policies)
     return True
 
 
@@ -229,6 +232,8 @@ def _rename_policies(record: Assignment, source: str, successor: str) -> None:
     pins = {policy.replace(old_prefix, new_prefix): revision for policy, revision in record.pins.items()}
     record.pins.clear()
     record.pins.update(pins)
+    for name, policy in list(record.queued_components.items()):
+        record.queued_components[name] = policy.replace(old_prefix, new_prefix)
     for step in record.steps:
         step.source = step.source.replace(old_prefix, new_prefix)
 
@@ -236,7 +241,7 @@ def _rename_policies(record: Assignment, source: str, successor: str) -> None:
 def _find_additions(old_policies: Sequence[PolicyAtRevision], new_policies: Sequence[PolicyAtRevision]) -> list[str]:
     """Returns the names of the policies that start to apply to a node, unless they replace one that stops applying.
 
-    A replacement must take effect at once. Otherwise, the node would first restart with the values that the old policy
+    A replacement must be pinned at once. Otherwise, the node would first restart with the values that the old policy
     had hidden, such as a default password.
     """
     old_names, new_names = ({policy.name for policy in policies} for policies in (old_policies, new_policies))

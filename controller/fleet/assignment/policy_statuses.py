@@ -4,6 +4,7 @@ from collections.abc import Iterable, Set
 
 from controller.fleet.assignment.assigned import AWAITS_PINS, AssignedNode, MergeResult
 from controller.fleet.assignment.guard import OVERRIDE
+from controller.fleet.assignment.queueing import compute_queue
 from controller.fleet.assignment.record import Step, find_step
 from controller.fleet.assignment.rules import choose_rollback, id_or_empty
 from controller.fleet.assignment.unwanted_revisions import explain_unwanted_step, find_replacement_pin
@@ -23,7 +24,9 @@ def serialize_policy_statuses(node: AssignedNode) -> bytes:
         blocked_components=sorted(node.rendered.guarded.keys() - node.rendered.held),
         ignored_components=ignored_names,
         lacks_updaters=bool(ignored_names) and not node.report.actual.stores_documents,
-        needs_reassignment=node.has_tags_to_record or bool(node.find_lost_pin() or find_replacement_pin(node)),
+        needs_reassignment=node.has_tags_to_record
+        or bool(node.find_lost_pin() or find_replacement_pin(node))
+        or compute_queue(node) != node.record.queued_components,
     )
     if node.unexplained_components:
         policy_statuses.held_changes = node.describe_held_changes()
@@ -35,6 +38,10 @@ def serialize_policy_statuses(node: AssignedNode) -> bytes:
         revisions = (node.pinned_revision(policy), id_or_empty(history.current), id_or_empty(history.stable))
         if _is_joining(node, history.target):
             status = NodePolicyStatus(target=id_or_empty(history.target), changes=True, blocker=AWAITS_PINS)
+            policy_statuses.policies[policy].CopyFrom(status)
+        elif node.is_leaving(policy):
+            status = NodePolicyStatus(pinned=revisions[0], target=id_or_empty(history.target), is_leaving=True)
+            status.components.extend(sorted(node.find_queued_components(policy)))
             policy_statuses.policies[policy].CopyFrom(status)
         elif any(node.is_selected_by(policy, revision) for revision in revisions):
             policy_statuses.policies[policy].CopyFrom(

@@ -59,6 +59,7 @@ def read_assignment(state_view: StateView, domain: str, subject: str) -> Assignm
     latest_steps: dict[str, Step] = {}
     for record in records:
         merged_record.required_revisions.update(record.required_revisions)
+        merged_record.queued_components.update(record.queued_components)
         merged_record.replaced_steps.MergeFrom(record.replaced_steps)
         for source in {*record.pins, *(step.source for step in record.steps)}:
             step = find_step(record, source)
@@ -282,7 +283,9 @@ def describe_steps(state_view: StateView, domain: str, subject: str) -> Iterator
 
 def get_assignment_cache_key(record: Assignment) -> bytes:
     """Returns a cache key for the parts of a record that determine the node's assigned state and policy status."""
-    inputs = Assignment(pins=record.pins, required_revisions=record.required_revisions)
+    inputs = Assignment(
+        pins=record.pins, required_revisions=record.required_revisions, queued_components=record.queued_components
+    )
     for step in record.steps:
         if step.state not in ON_TRACK and step.components:
             inputs.steps.add(
@@ -296,7 +299,7 @@ def serialize_outline(record: Assignment) -> bytes:
 
     Many nodes have the same outline, so the read model stores each distinct value only once.
     """
-    outline = Assignment(pins=record.pins)
+    outline = Assignment(pins=record.pins, queued_components=record.queued_components)
     for step in record.steps:
         outline.steps.add(
             source=step.source,

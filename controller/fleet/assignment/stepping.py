@@ -55,7 +55,7 @@ def start_step(
         is_wave_by_id: Whether the wave has no filter, so that membership can be recomputed from the node ID.
         has_free_slot: Whether a disruption budget slot is available for the node.
     """
-    if node.is_at_revision(policy, revision) and not node.awaits_retry(policy):
+    if node.is_at_revision(policy, revision) and not (node.awaits_retry(policy) or node.find_queued_components(policy)):
         return StartResult.NOTHING
     last_step = find_step(node.record, policy) or Step()
     in_flight = [component.name for component in last_step.components if last_step.state in IN_PROGRESS]
@@ -98,6 +98,10 @@ def start_step(
     replaced_id = get_replaced_revision(last_step) if is_pin_unapplied else pinned_id
     if replaced_id != step.previous_revision:
         step.replaced_revision = replaced_id
+    if is_withdrawable(last_step):
+        step.dequeued_components.update(last_step.dequeued_components)
+    for name in node.record.queued_components.keys() & {component.name for component in components}:
+        step.dequeued_components[name] = node.record.queued_components.pop(name)
     node.pin(policy, revision)
     return _add_step(node, step, now_ms)
 
@@ -229,7 +233,7 @@ def _is_obsolete(node: AssignedNode, step: Step, now_ms: int) -> bool:
     if step.command_id:
         return step.expire_time.ToMilliseconds() < now_ms
     history = node.assignments.staged.get(step.source)
-    return history is None or (history.spec is None and history.stable is history.latest)
+    return history is None or history.is_fully_deleted
 
 
 def _record_health(node: AssignedNode, policy: str, components: Sequence[StepComponent], last_step: Step) -> None:
@@ -270,7 +274,12 @@ def _find_step_in_former_domain(node: AssignedNode, job: str) -> Step | None:
 
 
 def is_rollback(node: AssignedNode, policy: str, old_id: str, new_id: str, previous_id: str) -> bool:
-    """Returns whether moving from `old_id` to `new_id` rolls back an aborted revision. See `choose_rollback`."""
+    """Returns whether moving from `old_id` to `new_id` rolls back an aborted revision. See `choose_rollback`.
+
+    The step in which a retagged node leaves the policy also counts as a rollback.
+    """
+    if old_id == new_id and not node.is_selected_by(policy, new_id):
+        return True
     old_revision = node.assignments.revision(policy, old_id)
     return (
         old_revision is not None

@@ -96,7 +96,8 @@ class DesiredStates:
     def action_for(self, domain: str, node: str, action: command_pb2.Action) -> action_pb2.ResolvedAction:
         """Returns a command's action as it is sent to a node.
 
-        `apply_desired_state` only names the components to repair. Their specs follow through `maintained_state`.
+        `apply_desired_state` only names the components to repair. Their specs follow through `maintained_state`. A
+        queued component is left to its step, which can be hours away.
         """
         # Both messages use the same field numbers. The deliverer withholds actions with unknown fields, which could
         # otherwise set a field that only the controller may set.
@@ -106,8 +107,10 @@ class DesiredStates:
             names = set() if assigned_node.blocker else set(assigned_node.rendered.components)
             names -= assigned_node.find_backlog_held_components()
             has_spec = bool(assigned_node.blocker or assigned_node.effective.desired.components)
-            is_complete = action.apply_desired_state.lift_hold and not has_spec
-            repair = action_pb2.ResolvedRepair(components=sorted(names), is_complete=is_complete)
+            queued_names = set().union(*map(assigned_node.find_queued_components, assigned_node.assignments.staged))
+            is_left_to_steps = bool(names) and names <= queued_names
+            is_complete = action.apply_desired_state.lift_hold and (is_left_to_steps or not has_spec)
+            repair = action_pb2.ResolvedRepair(components=sorted(names - queued_names), is_complete=is_complete)
             resolved_action.apply_desired_state.CopyFrom(repair)
         return resolved_action
 

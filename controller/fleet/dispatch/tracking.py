@@ -8,6 +8,7 @@ from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.differences import comparable_specs
 from controller.fleet.assignment.draining import undo_step
 from controller.fleet.assignment.membership import reassign_if_retagged
+from controller.fleet.assignment.queueing import compute_queue
 from controller.fleet.assignment.record import Assignment, Step, find_step, find_step_in_progress, is_withdrawable
 from controller.fleet.assignment.redundancy_groups import FindLabelledNodes, find_group
 from controller.fleet.assignment.soaks import find_soaks, is_taken_over, withhold_waiting_edits
@@ -94,7 +95,7 @@ def advance_steps(
         tracking_since_ms: When this replica became the leader. No step times out within one timeout of it.
     """
     node = (assignments or Assignments(state_view, domain)).read_node(subject)
-    if reassign_if_retagged(node) or _recover_lost_pin(node) or _replace_undone_pin(node):
+    if reassign_if_retagged(node) or _recover_lost_pin(node) or _replace_undone_pin(node) or _update_queue(node):
         return StepProgress(node.record, is_changed=True, deadline_ms=None)
     return _StepTracker(node, now_ms, has_recent_heartbeat, find_nodes, tracking_since_ms).advance_all()
 
@@ -115,6 +116,18 @@ def _replace_undone_pin(node: AssignedNode) -> bool:
     if pin := find_replacement_pin(node):
         node.pin(*pin)
     return pin is not None
+
+
+def _update_queue(node: AssignedNode) -> bool:
+    """Updates the queued components of a node that no step is changing. Returns whether the record changed."""
+    stored_queue = node.record.queued_components
+    if any(step.state in AWAITING_RESULT for step in node.record.steps):
+        return False
+    if (queue := compute_queue(node)) == stored_queue:
+        return False
+    stored_queue.clear()
+    stored_queue.update(queue)
+    return True
 
 
 def needs_tracking(outline: bytes, assignments: Assignments) -> bool:

@@ -355,6 +355,13 @@ def check_failure(case: Case) -> Iterator[Wait]:
         yield from _limit_to(case, Wait(drift_pb2.WAIT_REASON_FAILURE, message, remedy=remedy), [name])
 
 
+def check_queue(case: Case) -> Iterator[Wait]:
+    """See `controller/fleet/assignment/queueing.py`."""
+    for policy in sorted(set(case.node.record.queued_components.values())):
+        wait = Wait(drift_pb2.WAIT_REASON_SLOT, f"the change needs a step within the disruption budget of {policy}")
+        yield from _limit_to(case, wait, case.node.find_queued_components(policy))
+
+
 # Holds.
 
 

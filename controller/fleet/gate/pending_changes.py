@@ -130,6 +130,8 @@ def _list_awaited_revisions(node: AssignedNode, policy: str) -> list[str]:
         revisions.append(choose_rollback(history, pinned, (find_step(node.record, policy) or Step()).previous_revision))
     if history.is_staged and not node.is_at_revision(policy, current := id_or_empty(history.current)):
         revisions.append(current)
+    if not revisions and node.find_queued_components(policy):
+        revisions.append(node.pinned_revision(policy))
     latest = history.latest
     if latest is not None and not (latest.is_approved or node.is_at_revision(policy, latest.id)):
         revisions.append(latest.id)

@@ -280,6 +280,16 @@ RULES: Final[dict[drift_pb2.WaitReason, Rule]] = {
         (aspects.DESIRED_STATE, *_PROGRESS),
         _DECISIONS,
     ),
+    drift_pb2.WAIT_REASON_SLOT: Rule(
+        checks.check_queue,
+        frozenset({_K.EDIT}),
+        Stage.PROPOSED,
+        StepEffect.NONE,
+        "A retag, or the end of observe-only mode, a restore hold or a block, changes a staged policy's component.",
+        "the node's step in that policy's rollout, or an override of the version",
+        (aspects.DESIRED_STATE, *_PROGRESS),
+        _DECISIONS,
+    ),
     drift_pb2.WAIT_REASON_GROUP: Rule(
         checks.check_group,
         _ORDINARY | {_K.URGENT_ROLLBACK, _K.EMERGENCY},

@@ -197,6 +197,11 @@ class PolicyHistory:
         """Whether the current revision has a rollout strategy."""
         return self.current is not None and self.current.is_staged
 
+    @property
+    def is_fully_deleted(self) -> bool:
+        """Whether the policy was deleted, and its deletion has passed all waves."""
+        return self.spec is None and self.stable is self.latest
+
     @cached_property
     def strategy(self) -> RolloutStrategy:
         """The effective strategy. A strategy change that awaits approval is not effective yet."""

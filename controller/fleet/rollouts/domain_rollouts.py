@@ -91,3 +91,19 @@ def list_finished_revisions(state_view: StateView, domain_rollout: DomainRollout
     path = (ancestor for ancestor in reversed(tree.get_path(domain) or ()) if tree.is_within(ancestor, lead_domain))
     records = (domain_rollout.key_in(ancestor).read(state_view) for ancestor in path)
     return [record.finished_revision for record in records if record and record.finished_revision]
+
+
+def holder_domain(holder: str) -> str:
+    """Returns the domain part of a slot holder ID, which has the form "domain/controller/incarnation/term"."""
+    return holder.partition("/")[0]
+
+
+def may_hold_slots(state_view: StateView, domain_rollout: DomainRollout) -> bool:
+    """Returns whether an ancestor has lent slots towards a domain, and has not got them back."""
+    path = get_authority_table(state_view).get_path(domain_rollout.domain) or ()
+    records = (domain_rollout.key_in(ancestor).read(state_view) for ancestor in path[:-1])
+    return any(
+        holder_domain(holder) in path and account.granted > account.returned and not account.is_written_off
+        for record in filter(None, records)
+        for holder, account in record.downstream.items()
+    )

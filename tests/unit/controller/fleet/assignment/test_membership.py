@@ -54,7 +54,7 @@ def test_unstaged_and_unrelated_policies_need_no_write() -> None:
 
 
 @pytest.mark.parametrize("has_baseline", [False, True])
-def test_a_running_node_joins_a_trial_in_a_step_and_leaves_it_at_once(has_baseline: bool) -> None:
+def test_a_running_node_joins_a_trial_in_a_step_and_leaves_it_at_once_if_it_has_a_slot(has_baseline: bool) -> None:
     site = site_on_stable_revision()
     if has_baseline:
         site.edit(V3, "trial", tags=["trial"], strategy=None)
@@ -68,6 +68,7 @@ def test_a_running_node_joins_a_trial_in_a_step_and_leaves_it_at_once(has_baseli
     site.report(V2)
     site.retag()
     assert site.node.rendered.components == V1
+    assert not site.node.is_leaving(name_of("trial"))
 
 
 def test_an_unstaged_edit_reaches_a_node_that_waits_to_join_the_policy() -> None:
@@ -100,7 +101,9 @@ def test_a_policy_that_replaces_another_assigns_its_stable_revision_at_once() ->
     site.join("silver")
     site.report(V1)
     site.retag("gold")
-    assert site.delivered() == V2
+    assert site.node.rendered.components == V2
+    assert not site.delivered()
+    assert site.node.is_leaving(name_of("silver"))
 
 
 def test_an_unrelated_tag_keeps_the_pin() -> None:
@@ -135,6 +138,7 @@ def test_a_retagged_node_keeps_its_assigned_spec_until_it_is_reassigned() -> Non
     assert not site.delivered()
     assert site.step("gold") is StartResult.NOTHING
     site.follow()
+    assert site.step("gold") is StartResult.TOOK_SLOT
     assert site.delivered() == V2
 
 
@@ -146,7 +150,7 @@ def test_a_rollout_waits_for_a_node_that_is_about_to_join_it() -> None:
     assert (status.holds_target, status.changes, status.blocker) == (False, True, site.node.blocker)
     site.follow()
     assert not needs_reassignment(serialize_policy_statuses(site.node))
-    assert site.policy_status("gold").holds_target
+    assert not site.policy_status("gold").blocker
 
 
 def test_a_retag_that_is_reverted_before_the_reassignment_has_no_effect() -> None:

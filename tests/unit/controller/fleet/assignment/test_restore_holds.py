@@ -94,7 +94,8 @@ def test_a_held_node_gets_the_superseded_revision_that_it_runs_and_then_a_step()
     assert site.step() is StartResult.NOTHING
     assert needs_reassignment(serialize_policy_statuses(site.node))
 
-    site.follow()
+    while site.follow().is_changed:
+        pass
     release(site)
 
     assert (site.node.pinned_revision(name_of("base")), site.state()) == (running_revision, None)
@@ -302,9 +303,10 @@ def test_a_command_lifts_no_later_hold() -> None:
     restore(site)
     site.report(V3, was_delivered=True)
     site.submit(lambda proposal: lift_hold(proposal, "a", NODE, earlier_hlc))
-    assert not site.delivered()
+    assert (site.step(), site.delivered()) == (StartResult.NOTHING, {})
     site.submit(lambda proposal: lift_hold(proposal, "a", NODE, proposal.tick()))
     site.report(V3, was_delivered=True)
+    assert site.step() is StartResult.TOOK_SLOT
     assert site.delivered() == V1
 
 
@@ -317,8 +319,9 @@ def test_a_command_in_a_backup_does_not_lift_the_hold_again(running: Specs) -> N
     restore(site, end)
     site.report(running, was_delivered=True)
     site.submit(lift)
-    assert not site.delivered()
+    assert (site.step(), site.delivered()) == (StartResult.NOTHING, {})
     site.submit(lambda proposal: lift_hold(proposal, "a", NODE, find_last_hold_hlc(proposal, "a", ["n1"])))
+    assert site.step() is StartResult.TOOK_SLOT
     assert site.delivered() == V1
 
 
@@ -330,6 +333,7 @@ def test_a_hold_from_a_clock_that_was_ahead_can_be_lifted() -> None:
     site.root.now_ms -= 3_600_000
     site.submit(lambda proposal: lift_hold(proposal, "a", NODE, find_last_hold_hlc(proposal, "a", ["n1"])))
     site.report(V3, was_delivered=True)
+    assert site.step() is StartResult.TOOK_SLOT
     assert site.delivered() == V1
 
 

@@ -176,6 +176,12 @@ class Situation:
         self.site.report(V1, fell_back=True)
         self.site.report(V1)
 
+    def slot(self) -> None:
+        """The node has left observe-only mode with another version than the stable one."""
+        self.site.configure(observe_only=True)
+        self.site.report(V3, was_delivered=True)
+        self.site.configure()
+
     def group(self) -> None:
         self.site.configure(redundancy_groups={"label": "pair"})
         self.site.override(sip=component_spec(port=1))

@@ -37,13 +37,14 @@ OFFLINE       x    .     x       .       .     x    x    x       x        x     
 OTHER_UPDATE  x    x     x       x       x     .    x    .       .        .            .          .
 SOAK          x    .     x       .       x     x    .    .       .        .            .          .
 FAILURE       .    .     .       .       .     x    .    .       .        .            .          .
+SLOT          .    .     .       .       .     x    .    .       .        .            .          .
 GROUP         x    .     x       .       x     x    x    x       x        x            .          .
 WITHDRAWAL    x    .     x       .       x     .    x    .       .        .            .          .
 """
 CELLS = {name: cells for name, *cells in map(str.split, MATRIX.strip().splitlines()[1:])}
 
 #: The reasons that are not the gate's: whose turn it is, and what the node itself decides.
-OTHER_REASONS = {"UNSPECIFIED", "WAVE", "SLOT", "CONDITION", "HOOK"}
+OTHER_REASONS = {"UNSPECIFIED", "WAVE", "CONDITION", "HOOK"}
 
 
 def test_every_reason_has_a_row() -> None:
