@@ -257,6 +257,10 @@ class Replica:
         """What this controller must not do because it may be missing its own writes."""
         return RecoveryStatus(self.state, self.identity, self.has_waited_for_parent)
 
+    def follow_parent(self, parent_ms: Callable[[], int | None], has_waited: Callable[[], bool]) -> None:
+        """Sets the sources of the parent's time, and of whether the wait for the parent after a start is over."""
+        self.steady_clock.parent_ms, self.has_waited_for_parent = parent_ms, has_waited
+
     @property
     def log_storage(self) -> LogStorage | None:
         """Disk usage of the log when last measured; None before the first measurement."""

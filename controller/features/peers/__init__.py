@@ -90,5 +90,4 @@ def _install_sync(host: Host) -> None:
     host.run_on_leader(links.budgets)
     host.run_on_leader(links.verifier, needs_signing_key=False)
     host.signals.provide(StateMismatch, links.verifier.list_mismatches)
-    replica.steady_clock.parent_ms = links.get_parent_clock_ms
-    replica.has_waited_for_parent = StreamRecovery(links.parent_has_returned_streams).is_complete
+    replica.follow_parent(links.get_parent_clock_ms, StreamRecovery(links.parent_has_returned_streams).is_complete)
