@@ -21,6 +21,7 @@ MAY_SLEEP = {
     "test_contacts.py": "the round trips and gaps of a link, on the virtual clock",
     "test_etcd_quota.py": "a lease outlives its time to live by the clock of etcd",
     "test_gate.py": "a slow link, on the virtual clock",
+    "test_omissions.py": "a slow first report, on the virtual clock",
     "test_journal.py": "the time that a request takes to reach the journal, on the virtual clock",
     "test_hostile_relays.py": "a relay holds a command back from a real agent",
     "test_packet_loss.py": "acknowledgements cross a link, by the clock of the kernel's TCP",
