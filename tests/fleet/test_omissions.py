@@ -10,7 +10,9 @@ import pytest
 from souverix.cli.exit_codes import ExitCode
 from souverix.node.main import main as souverix_node
 from souverix.node.updates.updater import CallResult
+from souverix.node.work.reported_state import compute_fingerprint
 from souverix.node.work.reporter import Reporter
+from souverix.v1.node_pb2 import ActualState
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.levels import restart_at_level
 from tests.fleet.runtime import run_command
@@ -204,6 +206,36 @@ def test_a_node_that_only_stored_a_configuration_keeps_the_keys_of_its_first_com
     exporter = sites.add_exporter(daemon, configuration=EXISTING)
     sites.wait(150)
     assert read_configuration(exporter) == EXISTING
+
+
+def test_an_agent_upgrade_does_not_undo_a_local_edit_of_a_component_whose_configuration_was_once_stored(
+    sites: Sites,
+) -> None:
+    def compute_fingerprint_of_0_1_0(state: ActualState) -> str:
+        values = json.loads(compute_fingerprint(state))
+        del values["components"]
+        return json.dumps(values)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("souverix.node.work.reporter.compute_fingerprint", compute_fingerprint_of_0_1_0)
+        patch.setattr(Reporter, "report_new_components", lambda _: None)
+        daemon = Daemon("n1", sites.fleet.directory / "unused.json")
+        daemon.host = sites.fleet.add_node("n1")
+        sites.ctl("create policy global/logging --config exporter:log=info --yes")
+        sites.wait(10)
+        exporter = sites.add_exporter(daemon)
+        sites.ctl("set policy global/logging --config exporter:log=warn --yes")
+        sites.wait(60)
+        assert read_configuration(exporter) == {"log": "warn"}
+        exporter.config_file.write_text(json.dumps({"log": "debug"}))
+        sites.wait(120)
+        assert read_configuration(exporter) == {"log": "debug"}
+        daemon.host.stop()
+
+    daemon.host.start()
+    sites.wait(60)
+
+    assert read_configuration(exporter) == {"log": "debug"}
 
 
 def test_a_write_is_refused_if_an_older_controller_would_erase_keys(sites: Sites) -> None:

@@ -152,6 +152,10 @@ class Components:
         measurement = self._record(name).measured
         return measurement is not None and replace(measurement, files=None).matches(target)
 
+    def was_updated(self, name: str) -> bool:
+        """Returns whether the updater service has ever started an update of a component."""
+        return bool(self._record(name).updates)
+
     def has_reached(self, name: str, spec_digest: str, repair: str) -> bool:
         """Returns whether a component's target has this spec digest and repair ID, and it is at rest there."""
         if name not in self.names:

@@ -7,7 +7,7 @@ rather than the last observation, so gradual drift is still reported eventually.
 
 import hashlib
 import json
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -76,9 +76,14 @@ def compute_fingerprint(state: node_pb2.ActualState) -> str:
     })  # fmt: skip
 
 
-def find_new_components(names: Iterable[str], last_fingerprint: str) -> set[str]:
-    """Returns those of `names` that had no updater in the last reported state, if there is such a state."""
-    return set(names).difference(json.loads(last_fingerprint).get("components", ())) if last_fingerprint else set()
+def find_new_components(names: Sequence[str], last_fingerprint: str, was_updated: Callable[[str], bool]) -> set[str]:
+    """Returns those of `names` that had no updater in the last reported state, if there is such a state.
+
+    A fingerprint from release 0.1.0 names no components, so only an earlier update shows that one is not new.
+    """
+    if not last_fingerprint:
+        return set()
+    return set(names).difference(json.loads(last_fingerprint).get("components", filter(was_updated, names)))
 
 
 def needs_report(fingerprint: str, last_fingerprint: str, max_age_s: float) -> bool:

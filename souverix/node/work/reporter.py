@@ -143,7 +143,8 @@ class Reporter:
         Call this before connecting. The controller reads the backlog before it sends a desired state, and so cannot
         overwrite the component's configuration unseen.
         """
-        if names := find_new_components(self.components.names, self.identity.reported_state()):
+        components = self.components
+        if names := find_new_components(components.names, self.identity.reported_state(), components.was_updated):
             # A configuration that the agent has merely stored was never applied to the component.
             self.configuration.declared_values.forget(names.intersection(self.configuration.names))
             self.report_actual_state()
