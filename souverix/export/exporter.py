@@ -28,7 +28,7 @@ from souverix.client.client import create_renewer
 from souverix.client.renewal import TRUST_BUNDLE_TIMEOUT_S
 from souverix.export.feeds import RETRY_DELAY_S, Session, check_partitions, create_feeds
 from souverix.export.metrics import ExportMetrics
-from souverix.export.outbox import RETIRED, Outbox, read_checkpoints
+from souverix.export.outbox import HEARTBEAT, RETIRED, Outbox, read_checkpoints
 from souverix.export.port import KafkaConnection, KafkaFailure, Topic, TopicInfo
 from souverix.export.settings import ExportSettings, KafkaSection
 from souverix.export.withdrawals import Withdrawals
@@ -46,7 +46,6 @@ TAKEOVER_AFTER_S = 60.0
 #: Interval between checks for changed topics, retirements, CA rotations, and a certificate that is due for renewal.
 CHECK_INTERVAL_S = 30.0
 
-_HEARTBEAT = "heartbeat"
 
 _log = logging.getLogger(__name__)
 
@@ -99,12 +98,12 @@ class Exporter:
         kafka = self._settings.kafka
         return self._open_connection(kafka, f"{kafka.topic_prefix}.{self._user.trust_domain}/{domain}")
 
-    async def check_controller(self) -> None:
-        """Verifies that the controller serves the domain, and grants the auditor role. Raises `ClientError`."""
+    async def check_controller(self) -> domain_pb2.Domain:
+        """Returns the domain, if the controller serves it and grants the auditor role. Raises `ClientError`."""
         async with AsyncClient(self._context, _log.debug) as client:
             await client.call(audit_pb2.ListAuditEntriesRequest(domain=self._settings.domain, page_size=1))
             # The audit log can be listed for a domain that does not exist.
-            await client.call(domain_pb2.GetDomainRequest(name=f"domains/{self._settings.domain}"))
+            return (await client.call(domain_pb2.GetDomainRequest(name=f"domains/{self._settings.domain}"))).domain
 
     async def find_renewal_problem(self) -> str | None:
         """Returns why the controller will not renew the certificate, or `None` if it will. Raises `ClientError`."""
@@ -144,12 +143,12 @@ class Exporter:
                 if was_active:
                     await self._stand_by(kafka, metrics)
                 # An instance that cannot export must not fence one that can.
-                await self.check_controller()
+                domain = await self.check_controller()
                 if problem := await self.find_renewal_problem():
                     _log.warning("%s", problem)
                 topics = await kafka.start_writing()
                 was_active = True
-                await self._run_session(kafka, topics, metrics)
+                await self._run_session(kafka, topics, metrics, list(domain.path))
             except ClientError as error:
                 _log.error("failed to read from the controller; retrying: %s", explain_error(error))
             except KafkaFailure as error:
@@ -169,7 +168,7 @@ class Exporter:
                 metrics.as_of_s.clear()
                 await asyncio.sleep(TAKEOVER_AFTER_S)
                 continue
-            heartbeat = checkpoints.get(_HEARTBEAT)
+            heartbeat = checkpoints.get(HEARTBEAT)
             if not heartbeat or heartbeat["instance"] == self._instance_id:
                 return
             if heartbeat == previous:
@@ -182,15 +181,15 @@ class Exporter:
             await asyncio.sleep(TAKEOVER_AFTER_S)
 
     async def _run_session(
-        self, kafka: KafkaConnection, topics: Mapping[Topic, TopicInfo], metrics: ExportMetrics
+        self, kafka: KafkaConnection, topics: Mapping[Topic, TopicInfo], metrics: ExportMetrics, domain_path: list[str]
     ) -> None:
         """Exports until a topic changes, unless the domain is retired. Raises `KafkaFailure`."""
         outbox = Outbox(kafka, self.source, metrics)
 
         async def send_heartbeats() -> None:
             while True:
-                heartbeat = {"instance": self._instance_id, "time_s": outbox.progress_s}
-                await outbox.put((), {_HEARTBEAT: heartbeat})
+                heartbeat = {"instance": self._instance_id, "time_s": outbox.progress_s, "path": domain_path}
+                await outbox.put((), {HEARTBEAT: heartbeat})
                 await asyncio.sleep(HEARTBEAT_INTERVAL_S)
 
         async def run_feeds() -> None:

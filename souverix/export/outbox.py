@@ -19,6 +19,9 @@ COMMIT_INTERVAL_S = 1.0
 #: A batch of this size is committed early, and accepts no more records. At most two batches exist at a time.
 MAX_BATCH_BYTES = 4 * 1024 * 1024
 
+#: The checkpoint that names the active instance, and the path of its domain.
+HEARTBEAT = "heartbeat"
+
 #: The checkpoint that stops the exporter of a retired domain (see `withdrawals`).
 RETIRED = "retired"
 

@@ -2,7 +2,8 @@
 
 A retired domain's own exporter may be gone, or its controller may never learn of the retirement. Every exporter
 therefore withdraws the retired domains in its subtree, on the evidence of its own controller. Silence is no evidence,
-so the records of a disconnected domain stay.
+so the records of a disconnected domain stay. Two subtrees can use the same domain ID, so the retired domain must also
+have the path that the exporter's heartbeat states.
 
 Each key keeps one writer, because a withdrawal uses the transactional ID of the retired domain, which fences that
 domain's exporter. The steps can be interrupted and repeated:
@@ -20,7 +21,7 @@ import logging
 import math
 import time
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Callable, Collection
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from itertools import batched
@@ -29,7 +30,7 @@ from souverix.client import AsyncClient, ClientError, Context
 from souverix.export.events import EventEncoder
 from souverix.export.feeds import read_live_names
 from souverix.export.metrics import ExportMetrics
-from souverix.export.outbox import RETIRED, read_checkpoints
+from souverix.export.outbox import HEARTBEAT, RETIRED, read_checkpoints
 from souverix.export.port import STATE_TOPICS, KafkaConnection, KafkaFailure, Record, Topic
 from souverix.export.settings import ExportSettings
 from souverix.formatting import format_count
@@ -57,7 +58,7 @@ class Withdrawals:
 
     async def run(self, poll_interval_s: float) -> None:
         """Polls the controller until it is cancelled. Failures are logged and retried."""
-        applied: set[str] | None = None
+        applied: dict[str, list[str]] | None = None
         recheck_s = math.inf
         while True:
             await asyncio.sleep(poll_interval_s)
@@ -79,12 +80,13 @@ class Withdrawals:
         finally:
             await kafka.close()
 
-    async def _fetch_retired(self) -> set[str]:
+    async def _fetch_retired(self) -> dict[str, list[str]]:
+        """Returns the path of each retired domain, by ID."""
         request = domain_pb2.ListDomainsRequest(domain=self.settings.domain, include_subtree=True, retired=True)
         async with AsyncClient(self.context, _log.debug) as client:
-            return {domain.id for domain in (await client.fetch_all(request)).domains}
+            return {domain.id: list(domain.path) for domain in (await client.fetch_all(request)).domains}
 
-    async def _apply(self, retired: Collection[str]) -> None:
+    async def _apply(self, retired: Mapping[str, list[str]]) -> None:
         async with self._open(self.settings.domain) as kafka:
             if Topic.CHECKPOINTS not in await kafka.describe_topics():
                 return
@@ -94,10 +96,18 @@ class Withdrawals:
                 names_by_domain[domain].add(name)
             for domain, names in sorted(names_by_domain.items()):
                 if domain in retired:
-                    if not names.isdisjoint(STATE_TOPICS):
+                    if not names.isdisjoint(STATE_TOPICS) and await self._is_exported(kafka, domain, retired[domain]):
                         await self._withdraw(domain)
                 elif RETIRED in names and await self._is_own_withdrawal(kafka, domain):
                     await self._undo_withdrawal(domain)
+
+    async def _is_exported(self, kafka: KafkaConnection, domain: str, path: list[str]) -> bool:
+        """Returns whether the keys of `domain` belong to the domain with this path, and not to a namesake."""
+        checkpoints = await read_checkpoints(kafka, f"{self.trust_domain}/{domain}")
+        if (exported_path := checkpoints.get(HEARTBEAT, {}).get("path")) is None:
+            # A 0.1.0 exporter states no path, and only the root knows which domain owns an ID.
+            return path[:1] == [self.settings.domain]
+        return exported_path == path and self.settings.domain in path
 
     async def _is_own_withdrawal(self, kafka: KafkaConnection, domain: str) -> bool:
         """Another exporter's controller may know of a retirement that has not reached this one."""

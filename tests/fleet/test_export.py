@@ -376,6 +376,21 @@ def test_a_retirement_withdraws_the_records_of_a_zone_that_never_learns_of_it(fl
     assert not exporter.is_active
 
 
+def test_the_retirement_of_a_namesake_withdraws_nothing(fleet: Fleet, kafka: MemoryKafka) -> None:
+    zone, region = fleet.add_controller("zone"), fleet.add_controller("region", level="regional")
+    create_nodes(zone, "edge")
+    exporter = ExporterHost(fleet, kafka, zone)
+    ExporterHost(fleet, kafka, region)
+    fleet.partition(region)
+
+    region.ctl("create domain zone --parent region")
+    region.ctl("federation retire zone --reason duplicate --force --yes")
+    fleet.advance(seconds=CHECK_INTERVAL_S + RECOVERY_TIME_S)
+
+    exporter.assert_mirrors_api()
+    assert exporter.is_active
+
+
 def test_an_interrupted_withdrawal_is_completed(fleet: Fleet, kafka: MemoryKafka) -> None:
     zone, exporter = export_zone(fleet, kafka)
     exporter.stop()
