@@ -30,18 +30,20 @@ from souverix.v1.policy_pb2 import PolicySpec
 def set_change_time(report: ActualState, previous: ActualState | None, limits: DomainLimits, now_ms: int) -> None:
     """Sets the `change_time` of a node's new report, which keeps that of the `previous` one if nothing has changed."""
     change_ms = None
-    if previous is not None and _get_content(previous, limits) == _get_content(report, limits):
+    if previous is not None and _get_content(previous, limits, now_ms) == _get_content(report, limits, now_ms):
         change_ms = optional_ms(previous, "change_time") or optional_ms(previous.runtime, "last_heartbeat_time")
     set_time(report.change_time, change_ms or now_ms)
 
 
-def _get_content(report: ActualState, limits: DomainLimits) -> tuple[object, ...]:
+def _get_content(report: ActualState, limits: DomainLimits, now_ms: int) -> tuple[object, ...]:
     """Returns the parts of a report that are compared with the desired state."""
     components = [
         (state.name, state.version, state.config_hash, state.digest, state.damage, state.updater, state.files)
         for state in report.components
     ]
-    return report.policy, report.policy_version, components, limits.check(report)
+    # A date such as that of the last backup keeps changing, which matters only if it crosses its limit.
+    are_limits_met = [now_ms < deadline_ms for deadline_ms in limits.check(report).deadlines_ms]
+    return report.policy, report.policy_version, components, are_limits_met
 
 
 class DriftOnset(NamedTuple):
