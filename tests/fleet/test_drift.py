@@ -1,6 +1,7 @@
 """Drift is visible at every level, can be waived, and clears when the node applies its desired state."""
 
 import json
+import re
 import time
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -135,7 +136,8 @@ def test_drift_is_dated_from_its_first_report_and_survives_unrelated_edits(fleet
     fleet.advance(seconds=60)
     [item] = root.attention("NODE_DRIFT")
     assert edit_s <= item.since.seconds <= edit_s + 5
-    assert "differs: components.app.configuration.mode" in console_page(fleet, "/nodes/edge-1?kind=drift").text
+    timeline = re.sub(r"(<[^>]*>|\s)+", " ", console_page(fleet, "/nodes/edge-1?kind=drift").text)
+    assert "ago drift drifting differs: components.app.configuration.mode" in timeline
 
     root.ctl(f"set attention {item.id} --state snoozed --duration 4h --reason tonight")
     root.ctl("set policy global/base --priority 1")

@@ -253,7 +253,7 @@ def describe_event(event: TimelineEvent) -> Entry:
             change, _, reason = event.text.partition(": ")
             return _describe_update(time, event.component, change, state, reason)
         case history_pb2.EVENT_KIND_DRIFT:
-            return Entry("drift", time, "drift", state, event.text)
+            return Entry("drift", time, state, detail=event.text)
         case history_pb2.EVENT_KIND_ATTESTATION:
             # The chain of custody reserves "verified" for a TPM's proof, which the event does not show.
             result = "measurements match" if state == "verified" else state

@@ -113,7 +113,7 @@ def test_data_from_an_unreachable_node_shows_its_age(stage: SampleFederation, no
             assert re.search(r"was (ok|degraded) [<\d ]+m ago", shown)
             assert re.search(rf"{drift} \(report [<\d ]+m old\)", shown)
         # A timeline entry has its own age.
-        assert not re.search(r"(?<!was)(?<!ago drift drift) (ok|in spec) (?!\((last )?report)", shown)
+        assert not re.search(r"(?<!was)(?<!ago drift) (ok|in spec) (?!\((last )?report)", shown)
 
 
 def test_node_card_shows_only_rollouts_that_select_the_node(stage: SampleFederation) -> None:
