@@ -41,6 +41,8 @@ class ReplicaDirectory:
             member_address=config.log.member_address,
             build=replica.build,
         )
+        #: The host problems that etcd is known to have, or None after a write with an unknown outcome.
+        self._stored_problems: list[replica_pb2.HostProblem] | None = []
         self._listeners: list[Callable[[], None]] = []
 
     @contextmanager
@@ -66,6 +68,15 @@ class ReplicaDirectory:
         builds = (replica.build for replica in replicas if replica.HasField("build"))
         self._replica.record_controller_build(find_oldest_build(builds))
         return {replica.id: replica for replica in replicas}
+
+    async def report_host_problems(self, problems: list[replica_pb2.HostProblem]) -> None:
+        """Stores the problems of this host in its replica's record, if they have changed. Raises `LogError`."""
+        if self.etcd is not None and problems != self._stored_problems:
+            self._stored_problems = None
+            self.local_record.ClearField("host_problems")
+            self.local_record.host_problems.extend(problems)
+            await self.etcd.put(self.local_record.id, self.local_record.SerializeToString())
+            self._stored_problems = problems
 
     async def get_live_replicas(self) -> set[str]:
         """Returns the IDs of the replicas that are up, including this one. Raises `LogError`."""

@@ -461,13 +461,14 @@ class Links:
             if not view.last_error:
                 due_in_s, view.last_error = self.schedules.status(controller)
                 view.next_sync_ms = _wall_ms_after(due_in_s)
+            if session is not None and not view.last_error:
+                view.last_skew_ms = _measure_skew_ms(session)
             return view
         view.domain = driver.session.peer_domain or domain
         view.phase, view.address, view.next_attempt_ms = driver.session.phase, driver.address, None
         view.last_seen_ms = driver.last_seen_ms or history.last_seen_ms
         view.last_in_sync_ms = driver.last_in_sync_wall_ms or history.last_in_sync_ms
-        if (clock_ms := driver.session.heartbeats.peer_clock_ms(now_ms, local_ms)) is not None:
-            view.skew_ms = clock_ms - local_ms
+        view.skew_ms = _measure_skew_ms(driver.session)
         if debt is not None and debt.events:
             if driver.downstream is not None and driver.downstream.is_batching:
                 view.next_sync_ms = _wall_ms_after(driver.downstream.due_in_s(debt.behind_ms))
@@ -535,6 +536,13 @@ class Links:
 def _to_wall_time(throttle: ChildThrottle) -> ChildThrottle:
     """Converts a throttle's end time from the monotonic clock to Unix milliseconds."""
     return throttle._replace(until_ms=throttle.until_ms - monotonic_ms() + wall_ms())
+
+
+def _measure_skew_ms(session: SyncSession) -> int | None:
+    """Returns how far the peer's clock is ahead of the local one, or None if the session has not measured it."""
+    local_ms = wall_ms()
+    clock_ms = session.heartbeats.peer_clock_ms(monotonic_ms(), local_ms)
+    return None if clock_ms is None else clock_ms - local_ms
 
 
 def _wall_ms_after(seconds: float | None) -> int | None:

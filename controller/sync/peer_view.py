@@ -32,3 +32,5 @@ class PeerView:
     next_sync_ms: int | None = None
     #: True if the peer is missing only reports that are batched until the next tick.
     has_only_reports_pending: bool = False
+    #: The clock skew in the last session, if the link is closed as its sync mode allows.
+    last_skew_ms: int | None = None

@@ -13,9 +13,12 @@ from pathlib import Path
 import pytest
 
 from controller.eventlog.sqlite_log import SqliteLog
+from controller.replica.directory import ReplicaDirectory
+from controller.replica.replica import Replica
 from souverix.settings.addresses import advertised_address
 from tests.fleet.fleet import LOOPBACK, Controller
 from tests.support.fakes.memory_channel import PORTS, MemoryLink
+from tests.support.fakes.memory_replicas import MemoryReplicas
 
 #: The virtual address that a standby advertises for each of its listeners. Ports are never reused.
 _virtual_addresses: dict[str, str] = {}
@@ -33,6 +36,18 @@ def share_logs_between_replicas(patch: pytest.MonkeyPatch) -> None:
         "controller.config.sections.advertised_address",
         lambda address, host: advertised_address(_virtual_addresses.get(address) or address, host),
     )
+
+
+def share_replica_registry(patch: pytest.MonkeyPatch) -> None:
+    """Lets the replicas that start from now on see each other. They must belong to the same controller."""
+    registry = MemoryReplicas()
+
+    def create_directory(replica: Replica) -> ReplicaDirectory:
+        directory = ReplicaDirectory(replica)
+        patch.setattr(directory, "etcd", registry)
+        return directory
+
+    patch.setattr("controller.features.replicas.ReplicaDirectory", create_directory)
 
 
 @contextmanager

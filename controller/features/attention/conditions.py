@@ -92,6 +92,8 @@ class Condition:
     about: str = ""
     #: Whether the item stays until the problem is fixed. It can be snoozed, but not acknowledged.
     must_be_fixed: bool = False
+    #: Whether only this replica can observe the problem, so that it must tell the others (see `host_problems`).
+    is_about_host: bool = False
 
     @property
     def cause(self) -> Cause:

@@ -19,6 +19,7 @@ from controller.features.attention.catalogue import find_declarations
 from controller.features.attention.checks.trust import check_attestation, check_supply_chain
 from controller.features.attention.conditions import AttentionKind, Cause, CheckResult, Condition
 from controller.features.attention.evidence import LISTENING_PERIOD_S, is_out_of_sight
+from controller.features.attention.host_problems import list_host_problems, merge_host_problems
 from controller.features.attention.node_check import NodeCheck
 from controller.features.attention.probe import Cadence, Probe, ProbeContext
 from controller.features.attention.probes.vulnerabilities import VULNERABILITY, build_vulnerability_condition
@@ -43,6 +44,7 @@ from controller.telemetry import catalogue
 from controller.telemetry.catalogue import GaugeValue
 from federation.events.aspects import ATTENTION_MARK, ATTESTATION_POLICY, RETIREMENT, SUPPLY_POLICY
 from federation.state.applied import AppliedCommit
+from souverix.v1.replica_pb2 import HostProblem
 
 #: Minimum interval between evaluation rounds, in seconds. Short enough that users notice no delay.
 PAUSE_S = 0.2
@@ -113,6 +115,8 @@ class AttentionFeed:
         self._untriggered_probes: set[str] = set()
         #: By source, the conditions of the last run that stay while their node or peer is disconnected.
         self._connection_conditions: dict[str, list[Condition]] = {}
+        #: The problems that the regular probes have found on this replica's host.
+        self.host_problems: list[HostProblem] = []
         #: The monotonic time of this replica's last election, and the leader-only sources that have not run since.
         self._elected_s = time.monotonic()
         self._unprobed_sources: set[str] = set()
@@ -380,6 +384,9 @@ class AttentionFeed:
             raise
         self._schedule_probes(source)
         self._unprobed_sources.discard(source)
+        if probes[0].cadence is Cadence.REGULAR:
+            self.host_problems = list_host_problems(conditions)
+            conditions = merge_host_problems(self._create_probe_context(now_ms), conditions)
         conditions += self._select_out_of_sight(source, conditions, now_ms)
         self._connection_conditions[source] = [condition for condition in conditions if condition.kind.needs_connection]
         return CheckResult(tuple(conditions))

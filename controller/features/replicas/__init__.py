@@ -23,7 +23,7 @@ def install(host: Host) -> None:
     host.run_on_leader(reconciler, needs_signing_key=False)
     content = ContentMethods(host.replica, host.blobs, host.payloads, host.links.feeds)
     host.serve(content_pb2, content, machines_only=True)
-    availability = AvailabilityMonitor(host.replica, directory)
+    availability = AvailabilityMonitor(host.replica, directory, host.signals)
     host.run_always(availability)
     host.signals.provide(AvailabilitySignal, availability.signals)
     host.add_gauges(availability.gauges)

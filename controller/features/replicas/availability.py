@@ -14,7 +14,7 @@ from contextlib import suppress
 from controller.eventlog.errors import LogError, LogRequestRejected
 from controller.eventlog.etcd.connection import EndpointHealth
 from controller.eventlog.etcd_replicas import EtcdReplicas
-from controller.fleet.attention.signals import AvailabilitySignal
+from controller.fleet.attention.signals import AvailabilitySignal, Signals
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.replica import Replica
 from controller.scheduling.polling import until_next_poll_s
@@ -36,9 +36,10 @@ GRACE_PERIOD_S = 15.0
 class AvailabilityMonitor:
     """One replica's view of all replicas and of etcd. Standbys run it too, so attention items survive a failover."""
 
-    def __init__(self, replica: Replica, directory: ReplicaDirectory) -> None:
+    def __init__(self, replica: Replica, directory: ReplicaDirectory, signals: Signals) -> None:
         self._replica = replica
         self._directory = directory
+        self._signals = signals
         self._endpoints: Mapping[str, EndpointHealth] = {}
         self._last_known = ListReplicasResponse(replicas=[directory.local_record])
         #: When each replica (by ID) or endpoint (by address) was first seen down, in monotonic seconds.
@@ -58,6 +59,9 @@ class AvailabilityMonitor:
                 except LogError:
                     self._endpoints = {}
             await self.observe()
+            with suppress(LogError, TimeoutError):  # The next round retries.
+                async with asyncio.timeout(READ_TIMEOUT_S):
+                    await self._directory.report_host_problems(list(self._signals.read(replica_pb2.HostProblem)))
             is_healthy = self._is_current and not self._down_since_s
             await asyncio.sleep(until_next_poll_s() if is_healthy else RECHECK_INTERVAL_S)
 
@@ -96,6 +100,12 @@ class AvailabilityMonitor:
             down_endpoints=[name for name in down if name in self._endpoints],
             fault_tolerance=status.fault_tolerance if is_known else None,
             is_etcd_unavailable=self._directory.etcd is not None and self._unavailable_since_s <= cutoff_s,
+            host_problems=[
+                (replica.id, problem)
+                for replica in status.replicas
+                if replica.id != self._directory.local_record.id
+                for problem in replica.host_problems
+            ],
         )
 
     def gauges(self) -> Iterator[catalogue.GaugeValue]:

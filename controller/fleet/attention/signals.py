@@ -7,6 +7,7 @@ from datetime import datetime
 from typing import Any, NamedTuple
 
 from controller.fleet.attention.rules import Severity
+from souverix.v1.replica_pb2 import HostProblem
 
 
 class Signals:
@@ -87,6 +88,8 @@ class AvailabilitySignal(NamedTuple):
     fault_tolerance: int | None
     #: Whether etcd has no quorum, or this replica cannot reach it.
     is_etcd_unavailable: bool
+    #: The last known problems of the other replicas' hosts, each with the ID of its replica.
+    host_problems: Sequence[tuple[str, HostProblem]] = ()
 
 
 class ProviderKeysSignal(NamedTuple):

@@ -104,6 +104,7 @@ def probe_ca_key(context: ProbeContext) -> Iterator[Condition]:
             context.now_ms,
             outage_message if key.stops_issuing else key.problem,
             "souverix-controller doctor --config FILE",
+            is_about_host=True,
         )
 
 
@@ -245,7 +246,7 @@ def check_provider_keys(keys: ProviderKeysSignal, controller: str, domain: str, 
         return
     subject = f"controllers/{controller}"
     next_step = f"souverixctl get audit --domain {domain} --reason-code TOKEN_KEY_UNKNOWN"
-    yield Condition(PROVIDER_KEYS_STALE, domain, subject, severity, now_ms, message, next_step)
+    yield Condition(PROVIDER_KEYS_STALE, domain, subject, severity, now_ms, message, next_step, is_about_host=True)
 
 
 ROOT_SUPERSEDED = AttentionKind(

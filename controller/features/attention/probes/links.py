@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from controller.features.attention.conditions import AttentionKind, Condition
+from controller.features.attention.evidence import is_between_syncs
 from controller.features.attention.probe import Cadence, ProbeContext, probe, quantize_extent
 from controller.fleet.attention.rules import AttentionLimits, Severity
 from controller.fleet.state_view import find_node_placement
@@ -47,14 +48,18 @@ class PeerSignals(NamedTuple):
 
 @probe(leader_only=True, cadence=Cadence.PER_PEER)
 def probe_peers(context: ProbeContext) -> Iterator[Condition]:
-    """Checks each peer that has an active sync session."""
+    """Checks each peer that has an active sync session, or whose last session ended as planned."""
     for peer_status in context.peers():
         if peer_status.phase is SyncPhase.SYNCING:
             lag = (peer_status.debt.behind_ms, peer_status.debt.events) if peer_status.debt is not None else (0, 0)
             # Lag is expected between scheduled syncs.
             lag = lag if peer_status.next_sync_ms is None else (0, 0)
             peer = PeerSignals(peer_status.controller, *lag, peer_status.skew_ms)
-            yield from check_peer(peer, context.domain, context.limits, context.now_ms)
+        elif is_between_syncs(context, peer_status):
+            peer = PeerSignals(peer_status.controller, skew_ms=peer_status.last_skew_ms)
+        else:
+            continue
+        yield from check_peer(peer, context.domain, context.limits, context.now_ms)
 
 
 def check_peer(peer: PeerSignals, domain: str, limits: AttentionLimits, now_ms: int) -> Iterator[Condition]:

@@ -102,12 +102,12 @@ def check_disk(controller: str, domain: str, disk: DiskSignal, now_ms: int) -> I
     kind, subject, severity = DISK_FULL, f"controllers/{controller}", Severity.CRITICAL
     if disk.disk_error:
         message = f"cannot write to the data directory: {disk.disk_error}"
-        yield Condition(kind, domain, subject, severity, now_ms, message, _STATUS_COMMAND)
+        yield Condition(kind, domain, subject, severity, now_ms, message, _STATUS_COMMAND, is_about_host=True)
     elif disk.free_bytes < min(LOW_FREE_FRACTION * disk.total_bytes, LOW_FREE_BYTES):
         # Round to a whole percentage, so that small changes do not update the item.
         free_text = f"{100 * disk.free_bytes // max(1, disk.total_bytes) + 1}% free space"
         message = f"the data directory has less than {free_text}; free up disk space before writes start to fail"
-        yield Condition(kind, domain, subject, Severity.HIGH, now_ms, message, _STATUS_COMMAND)
+        yield Condition(kind, domain, subject, Severity.HIGH, now_ms, message, _STATUS_COMMAND, is_about_host=True)
     if disk.log_error:
         message = f"cannot write to the event log: {disk.log_error}"
         yield Condition(kind, domain, f"{subject}/log", severity, now_ms, message, _STATUS_COMMAND)
@@ -146,6 +146,7 @@ def probe_log_damage(context: ProbeContext) -> Iterator[Condition]:
             f"{log.damage}. Replace a damaged archive segment or etcd member; otherwise, restore a "
             "backup. Then verify the log to close this item",
             "souverixctl audit verify",
+            is_about_host=True,
         )
 
 
