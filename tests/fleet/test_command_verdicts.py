@@ -4,6 +4,7 @@ import pytest
 
 from souverix.cli.exit_codes import ExitCode
 from tests.fleet.backlogs import lose_frames, use_small_batches
+from tests.fleet.console import console_page
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 
 
@@ -55,3 +56,4 @@ def test_a_region_shows_results_without_a_verdict_if_the_issuer_sent_no_counts(
     assert "cannot tell" in region.ctl(f"get command {command_id} --watch").err
     wait = region.ctl(f"wait command {command_id} --for done=true --wait-timeout 1s", code=ExitCode.TIMEOUT)
     assert "cannot tell" in wait.err
+    assert "cannot tell" in console_page(fleet, f"/commands/{command_id}", at=region).text

@@ -12,7 +12,7 @@ from souverix.console.pages.policy_preview import PREVIEW
 from souverix.console.pages.rollouts import format_rollout_reason, format_rollout_state, no_effect_reason
 from souverix.v1 import rollout_pb2
 
-_PROCEEDING_STATES = ("running", "tail", "completed")
+_PROCEEDING_STATES = ("running", "tail", "blocked", "completed")
 
 
 async def _load_preview(verb: str, client: AsyncClient, outcome: FormOutcome) -> Mapping[str, Any]:

@@ -59,6 +59,8 @@ def build_verdict(rollout: Rollout, report: ExplainRolloutResponse) -> Verdict:
         return Verdict(f"The {subject} was aborted", "bad", own_reasons)
     if state == "expired":
         return Verdict("The job reached its deadline", "warn", reasons)
+    if state == "blocked":
+        return Verdict("The rollout is blocked", "bad", own_reasons)
     if state == "completed":
         is_confirmed = advice in ("", "safe") and all(
             row.status == "done" and not row.last_known for row in report.progress

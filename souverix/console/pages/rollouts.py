@@ -134,8 +134,8 @@ async def show_rollout(client: AsyncClient, path: Mapping[str, str], query: Mapp
 
 
 def _rank_site(site: rollout_pb2.RolloutSite) -> int:
-    """Sorts stopped sites first, and completed sites last."""
-    return {"paused": 0, "aborted": 0, "completed": 2}.get(enum_label(site, "state"), 1)
+    """Sorts stopped and blocked sites first, and completed sites last."""
+    return {"paused": 0, "aborted": 0, "blocked": 0, "completed": 2}.get(enum_label(site, "state"), 1)
 
 
 async def _get_policy_or_job(client: AsyncClient, rollout: rollout_pb2.Rollout) -> Any:
@@ -179,7 +179,7 @@ def no_effect_reason(action: str, rollout: rollout_pb2.Rollout) -> str:
     has_failures = any(wave.failed or wave.stuck or wave.silent for wave in rollout.waves)
     has_job_ended = is_job(rollout) and state in ("aborted", "expired")
     is_effective = {
-        "pause": state in ("", "running", "tail"),
+        "pause": state in ("", "running", "tail", "blocked"),
         "override": not has_job_ended and (state != "completed" or has_failures),
         "resume": state == "paused",
         "promote": state in ("running", "paused") and bool(rollout.strategy.waves),
@@ -191,7 +191,7 @@ def no_effect_reason(action: str, rollout: rollout_pb2.Rollout) -> str:
 
 def _applies_without_strategy(action: str, state: str) -> bool:
     """Returns whether an action can apply to a policy that has no rollout strategy."""
-    return state == "tail" if action == "pause" else action in ("resume", "retry") and state == "paused"
+    return state in ("tail", "blocked") if action == "pause" else action in ("resume", "retry") and state == "paused"
 
 
 def _no_local_effect_reason(action: str, share: rollout_pb2.Rollout) -> str:
@@ -225,6 +225,6 @@ def format_rollout_reason(reason: str) -> str:
     """Formats a rollout reason as a sentence, dropping CLI hints for which the page has buttons."""
     cause = re.split(r"; (?:fix the cause |use --|[^;]*`)", humanize_message(reason))[0]
     # Capitalize only known words, because a reason can also start with a case-sensitive ID.
-    if re.match(r"(all|another|at|its?|no|node|on|the|wave) ", cause):
+    if re.match(r"(a|all|another|at|its?|no|node|on|the|wave) ", cause):
         cause = cause[0].upper() + cause[1:]
     return cause and f"{cause.rstrip('.')}."
