@@ -5,6 +5,7 @@ import pytest
 from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import rollout_pb2
 from tests.fleet.backlogs import lose_frames
+from tests.fleet.console import console_page
 from tests.fleet.fleet import RECONNECT_TIME_S
 from tests.fleet.sites import Sites, Strategy
 
@@ -31,9 +32,12 @@ def test_an_undo_past_an_irreversible_release_is_blocked(sites: Sites, strategy:
     undo = sites.ctl("rollout undo global/sip --yes -o json").json
 
     assert undo["rollout"].get("state") != "ROLLOUT_STATE_COMPLETED"
+    sites.ctl(WAIT, code=ExitCode.STOPPED)
+    sites.wait_until(lambda: sites.get_state() == "BLOCKED", timeout_s=60)
     assert "BLOCKED: a safety check blocks sip on 1 node" in sites.ctl(WAIT, code=ExitCode.STOPPED).err
     assert "SAFE" not in sites.ctl("rollout status global/sip --watch", code=ExitCode.STOPPED).out
     assert "COMPLETED" not in sites.ctl("get rollouts").out
+    assert "The rollout is blocked" in console_page(sites.fleet, "/domains/global/rollouts/sip").text
     assert node.version == "2.0"
 
     sites.ctl("set artifact global/sip-2-0 --irreversible-reason ''")
@@ -51,7 +55,66 @@ def test_a_wait_fails_for_a_blocked_node_although_another_is_offline(sites: Site
 
     sites.push("1.5", ONE)
 
-    assert "TAIL: a safety check blocks 1 node" in sites.ctl(WAIT, code=ExitCode.STOPPED).err
+    assert "a safety check blocks 1 node" in sites.ctl(WAIT, code=ExitCode.STOPPED).err
+
+
+def test_a_wait_fails_for_a_blocked_node_while_the_canary_soaks(sites: Sites) -> None:
+    sites.add_node("n1", side="a").version = "2.0"
+    sites.add_node("n2", side="a")
+    sites.publish("2.0")
+    sites.ctl("set artifact global/sip-2-0 --irreversible-reason 'migrates the database'")
+    sites.wait(90)
+
+    sites.push("1.5", {"maxUnavailable": 2, "soakTime": "100s", "waves": [{"nodeFilter": "labels.side = a"}]})
+
+    assert "RUNNING: a safety check blocks 1 node" in sites.ctl(WAIT, code=ExitCode.STOPPED).err
+    sites.ctl("wait rollout global/sip --for state=BLOCKED")
+
+
+def test_a_wait_for_the_tail_outlasts_a_blocked_node(sites: Sites) -> None:
+    sites.add_node("n1").version = "2.0"
+    sites.add_node("n2").host.stop()
+    sites.publish("2.0")
+    sites.ctl("set artifact global/sip-2-0 --irreversible-reason 'migrates the database'")
+    sites.add_node("n3")
+    sites.wait(90)
+
+    sites.push("1.5", ONE)
+
+    sites.ctl("wait rollout global/sip --for state=TAIL")
+    sites.ctl("wait rollout global/sip --for state=PAUSED --wait-timeout 1s", code=ExitCode.TIMEOUT)
+
+
+@pytest.mark.parametrize("withdrawal", ["delete policy global/sip", "set policy global/sip --node-tag lab"])
+def test_withdrawing_a_value_without_a_strategy_awaits_the_nodes_that_run_it(sites: Sites, withdrawal: str) -> None:
+    node = sites.add_node("n1")
+    sites.ctl("create policy global/base --version sip=1.0 --yes")
+    sites.ctl("create policy global/sip --version sip=2.0 --priority 1 --yes")
+    sites.ctl(WAIT)
+    sites.ctl("create node never-connected")
+    sites.wait(30)
+    node.host.stop()
+
+    sites.ctl(f"{withdrawal} --yes")
+
+    assert "state is TAIL" in sites.ctl(WAIT.replace("60s", "5s"), code=ExitCode.TIMEOUT).err
+    node.host.start()
+    sites.ctl(WAIT)
+    assert node.version == "1.0"
+
+
+@with_and_without_strategy
+def test_a_deletion_that_would_revert_an_irreversible_release_is_blocked(
+    sites: Sites, strategy: Strategy | None
+) -> None:
+    node = sites.add_node("n1")
+    sites.ctl("create policy global/base --version sip=1.0 --priority -1 --yes")
+    release_irreversibly(sites, strategy)
+
+    sites.ctl("delete policy global/sip --yes")
+
+    assert "a safety check blocks" in sites.ctl(WAIT, code=ExitCode.STOPPED).err
+    assert node.version == "2.0"
 
 
 def test_a_blocked_rollout_does_not_delay_a_prune(sites: Sites) -> None:
@@ -67,21 +130,31 @@ def test_a_blocked_rollout_does_not_delay_a_prune(sites: Sites) -> None:
 
 
 def test_a_node_that_is_blocked_in_a_site_blocks_the_rollout(sites: Sites) -> None:
-    island = sites.fleet.add_air_gapped_controller("island")
+    island, zone = sites.fleet.add_air_gapped_controller("island"), sites.fleet.add_controller("zone")
     sites.fleet.root.send_bundle(island)
     sites.add_node("i1", island)
     sites.publish("1.0")
     sites.ctl("set artifact global/sip-1-0 --irreversible-reason 'migrates the database'")
     sites.push("0.9", ONE)
 
-    for _ in range(2):
-        sites.wait(5)
-        sites.fleet.root.send_bundle(island)
-        sites.wait(15)
-        island.send_bundle(sites.fleet.root)
+    def exchange_bundles() -> None:
+        for _ in range(2):
+            sites.wait(5)
+            sites.fleet.root.send_bundle(island)
+            sites.wait(30)
+            island.send_bundle(sites.fleet.root)
+
+    exchange_bundles()
 
     sites.ctl(WAIT, code=ExitCode.STOPPED)
     assert "COMPLETED" not in sites.ctl("rollout status global/sip").out
+    sites.wait(10)
+    assert "TAIL" in zone.ctl("get rollout global/sip", user=sites.fleet.root.admin).out
+
+    sites.ctl("set artifact global/sip-1-0 --irreversible-reason ''")
+    exchange_bundles()
+    sites.wait(10)
+    assert "COMPLETED" in zone.ctl("get rollout global/sip", user=sites.fleet.root.admin).out
 
 
 @pytest.mark.parametrize("options", ["--max-unavailable 1 --soak-time 10s", ""], ids=["rollout", "edit"])
@@ -95,6 +168,18 @@ def test_every_component_needs_one_node_that_runs_it(sites: Sites, options: str)
     assert "all selected nodes ignore the component exporter" in failure.err
     sites.add_exporter(node)
     sites.wait_until(lambda: sites.get_state() == "COMPLETED", timeout_s=120)
+
+
+def test_a_zone_may_lack_a_component_that_another_domain_runs(sites: Sites) -> None:
+    zone = sites.fleet.add_controller("zone")
+    sites.add_node("n1", zone)
+    sites.add_exporter(sites.add_node("n2"))
+    sites.wait(10)
+
+    sites.ctl("create policy global/sip --version sip=2.0 --version exporter=1.0 --soak-time 5s --yes")
+
+    sites.ctl(WAIT.replace("60s", "5m"))
+    zone.ctl("wait rollout zone/global.sip --for state=COMPLETED", user=sites.fleet.root.admin)
 
 
 def test_a_node_that_joins_during_the_tail_must_report_too(sites: Sites) -> None:
@@ -197,3 +282,12 @@ def test_an_ignored_component_raises_an_attention_item(sites: Sites) -> None:
 
     sites.add_exporter(node)
     sites.wait_until(lambda: not sites.fleet.root.attention("COMPONENT_IGNORED"), timeout_s=180, step_s=10)
+
+
+def test_a_wait_at_the_root_follows_the_policy_of_a_zone(sites: Sites) -> None:
+    node = sites.add_node("n1", sites.fleet.add_controller("zone"))
+    sites.push("2.0", ONE, "zone/sip")
+
+    sites.ctl(WAIT.replace("global", "zone"))
+
+    assert node.version == "2.0"

@@ -172,7 +172,7 @@ def test_deleting_a_policy_does_not_restart_a_component_with_leftover_values(sit
     tuning.wait_for_state("COMPLETED", succeeded=1)
 
     site.ctl("delete", "policy", base.name)
-    base.wait_for_state("COMPLETED")
+    base.wait_for_state("BLOCKED")
     apply_desired(site, node)
     assert node.configuration() == {"password": "sesame", "expires": 300}
     assert len(node.starts()) == 2

@@ -78,13 +78,14 @@ class RolloutMethods(ServicePart):
         domain_rollouts = _owned_rollouts(state, scope.domains())
         if request.include_shares:
             domain_rollouts += _inherited_rollouts(state, scope.roots or ())
-        statuses_by_sort_key = {}
+        statuses_by_sort_key, has_caught_up = {}, False
         for domain_rollout in domain_rollouts:
             status = _get_status_with_freshness(state, domain_rollout, freshness)
             if status is not None and _is_listed(state, domain_rollout, status):
-                if awaits_reports(status):
+                if awaits_reports(status) and not has_caught_up:
                     await self._replica.nodes.catch_up()
-                    confirm_completion(self._replica, domain_rollout, status)
+                    has_caught_up = True
+                confirm_completion(self._replica, domain_rollout, status)
                 statuses_by_sort_key[_get_active_first_key(status) if request.active_first else status.name] = status
             await asyncio.sleep(0)
         reply: rollout_pb2.ListRolloutsResponse = paginate(
@@ -219,8 +220,9 @@ class _RolloutWatchView:
     async def poll(self) -> list[str]:
         """Returns the rollouts whose state the nodes' reports have changed."""
         changed_items = []
-        for item, shown_status in list(self._unconfirmed.items()):
+        if self._unconfirmed:
             await self._replica.nodes.catch_up()
+        for item, shown_status in list(self._unconfirmed.items()):
             if self.show(item) != shown_status:
                 changed_items.append(item)
             await asyncio.sleep(0)

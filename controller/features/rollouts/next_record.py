@@ -32,6 +32,7 @@ from controller.features.rollouts.rollout import Rollout, read_rollout, read_rol
 from controller.features.rollouts.sites import (
     account_for_former_sites,
     describe_pending_sites,
+    describe_unconfirmed_sites,
     has_passed_in_a_site,
     list_pending_sites,
     read_site_records,
@@ -409,6 +410,8 @@ def _lead(
     has_nodes = any(count_nodes(site_record.waves, *NODE_STATES) for site_record in (record, *sites.values()))
     if rollout.job and record.state == ROLLOUT_STATE_COMPLETED and not has_nodes:
         record.reason = "no node matched"
+    elif not rollout.job and record.state == ROLLOUT_STATE_COMPLETED:
+        record.reason = describe_unconfirmed_sites(sites) or record.reason
     if (record.state, record.revision) == (previous_record.state, previous_record.revision):
         record.state_time.CopyFrom(previous_record.state_time)
     record.has_completed = is_complete(record) or (

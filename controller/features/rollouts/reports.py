@@ -136,6 +136,7 @@ class RolloutReports(ServicePart):
         for site in () if domain_rollout.is_job else reply.sites:
             if site.state == rollout_pb2.ROLLOUT_STATE_COMPLETED and count_nodes([site.nodes], *UNCONFIRMED):
                 site.state, site.reason = assess_reports(self._replica, domain_rollout._replace(domain=site.domain))
+                await asyncio.sleep(0)
         if domain_rollout.is_owner:
             reply.warnings.extend(_iter_missing_components(domain_reports))
         failures = [failure for domain in domain_reports if (failure := domain.get_failure_before_abort())]

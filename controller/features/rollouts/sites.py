@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from controller.features.rollouts.counts import count_nodes, sum_by_wave
+from controller.features.rollouts.counts import UNCONFIRMED, count_nodes, sum_by_wave
 from controller.features.rollouts.progress import is_complete
 from controller.features.rollouts.rollout import Rollout, read_rollout, read_rollout_record
 from controller.fleet.revisions.decisions import (
@@ -87,6 +87,15 @@ def describe_pending_sites(rollout: Rollout, pending: Sequence[str], records: Ma
         names = summarize_names(stalled, _MAX_NAMED_SITES)
         return f"last known to be blocked in air-gapped {names}: {records[stalled[0]].reason}"
     return f"no final result yet from air-gapped {summarize_names(pending, _MAX_NAMED_SITES)}"
+
+
+def describe_unconfirmed_sites(records: Mapping[str, DomainRolloutRecord]) -> str:
+    """Names the sites with nodes that are not known to run their assigned revision, or returns an empty string.
+
+    The lead domain records this as its reason, which reaches all downstream controllers, of whichever release.
+    """
+    sites = [site for site, record in records.items() if count_nodes(record.waves, *UNCONFIRMED)]
+    return f"blocked or unapplied nodes in air-gapped {summarize_names(sites, _MAX_NAMED_SITES)}" if sites else ""
 
 
 def iter_site_failures(

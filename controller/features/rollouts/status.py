@@ -5,11 +5,10 @@ A *share* is a descendant domain's part of a rollout. It has its own resource na
 filters, counts or status messages of other domains.
 """
 
-from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
-from controller.features.rollouts.counts import UNCONFIRMED, Counts, count_nodes
+from controller.features.rollouts.counts import UNCONFIRMED, count_nodes
 from controller.features.rollouts.next_record import MAX_EXAMPLES, mark_unreachable
 from controller.features.rollouts.plan import describe_observe_only
 from controller.features.rollouts.progress import is_complete
@@ -82,17 +81,20 @@ def _require_evidence(state_view: StateView, rollout: Rollout, status: rollout_p
     """Keeps a policy's rollout in TAIL unless the records account for every node. See `completion.py`."""
     if status.state != rollout_pb2.ROLLOUT_STATE_COMPLETED or rollout.job:
         return status
-    if not rollout.is_staged or count_nodes(_iter_subtree_counts(state_view, rollout.domain_rollout), *UNCONFIRMED):
+    has_withdrawals = rollout.history is not None and rollout.history.withdrawn_specs
+    if not rollout.is_staged or has_withdrawals or _counts_unconfirmed_nodes(state_view, rollout.domain_rollout):
         status.state, status.reason = rollout_pb2.ROLLOUT_STATE_TAIL, _NOT_COMPARED
     return status
 
 
-def _iter_subtree_counts(state_view: StateView, domain_rollout: DomainRollout) -> Iterator[Counts]:
-    """Yields the recorded counts of a domain's subtree, including its air-gapped sites."""
+def _counts_unconfirmed_nodes(state_view: StateView, domain_rollout: DomainRollout) -> bool:
+    """Returns whether the records of a domain's subtree, including its air-gapped sites, leave a node in doubt."""
     record = read_rollout_record(state_view, domain_rollout, domain_rollout.domain)
-    yield from record.waves
-    for site in list_sites(get_authority_table(state_view), domain_rollout.domain) if record.site_count else ():
-        yield from read_rollout_record(state_view, domain_rollout, site).waves
+    sites = list_sites(get_authority_table(state_view), domain_rollout.domain) if record.site_count else ()
+    records = (record, *(read_rollout_record(state_view, domain_rollout, site) for site in sites))
+    # A downstream controller lacks the records of other branches, and relies on `describe_unconfirmed_sites`.
+    has_unconfirmed_sites = bool(record.site_count and record.reason)
+    return has_unconfirmed_sites or any(count_nodes(known.waves, *UNCONFIRMED) for known in records)
 
 
 def _add_brakes(state_view: StateView, rollout: Rollout, status: rollout_pb2.Rollout) -> rollout_pb2.Rollout:

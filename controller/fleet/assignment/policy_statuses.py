@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Set
 
 from controller.fleet.assignment.assigned import AWAITS_PINS, AssignedNode, MergeResult
-from controller.fleet.assignment.guard import OVERRIDE
+from controller.fleet.assignment.guard import OVERRIDE, may_have_own_configuration
 from controller.fleet.assignment.queueing import compute_queue
 from controller.fleet.assignment.record import Step, find_step
 from controller.fleet.assignment.rules import choose_rollback, id_or_empty
@@ -21,7 +21,8 @@ def serialize_policy_statuses(node: AssignedNode) -> bytes:
             for policy in node.effective.policies
             if policy.name not in node.assignments.staged and not pending_names.isdisjoint(policy.spec.components)
         ),
-        blocked_components=sorted(node.rendered.guarded.keys() - node.rendered.held),
+        blocked_components=sorted(node.rendered.guarded.keys() - _find_briefly_guarded_components(node)),
+        outdated_components=sorted(filter(node.report.component, pending_names)),
         ignored_components=ignored_names,
         lacks_updaters=bool(ignored_names) and not node.report.actual.stores_documents,
         needs_reassignment=node.has_tags_to_record
@@ -70,7 +71,17 @@ def _find_pending_components(node: AssignedNode) -> set[str]:
     if not (names := node.unapplied_components()):
         return set()
     expected_states = node.expected_components(node.rendered, names)
-    return {component.name for component in expected_states if not node.is_running(component)} | node.rendered.held
+    pending_names = {component.name for component in expected_states if not node.is_running(component)}
+    return pending_names | _find_briefly_guarded_components(node)
+
+
+def _find_briefly_guarded_components(node: AssignedNode) -> frozenset[str]:
+    """Returns the guarded components that can be released without a user: the held and the uninspected ones."""
+    rendered = node.rendered
+    states = map(node.report.get_component_state, rendered.guarded)
+    return rendered.held | {
+        state.name for state in states if may_have_own_configuration(state) and not state.config_hash
+    }
 
 
 def _explain_unapplied(node: AssignedNode, names: Iterable[str]) -> str:

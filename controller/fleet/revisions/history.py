@@ -29,7 +29,7 @@ import hashlib
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from itertools import takewhile
+from itertools import dropwhile, islice, takewhile
 from typing import Final
 from weakref import WeakKeyDictionary
 
@@ -191,6 +191,24 @@ class PolicyHistory:
         if not (self.offered and self.offered.is_aborted):
             return self.offered
         return next((revision for revision in self._eligible_revisions() if revision.has_passed_waves), self.stable)
+
+    @cached_property
+    def withdrawn_specs(self) -> list[PolicySpec]:
+        """The specs that the target replaces, and that declare a component or select nodes that the target does not.
+
+        Such nodes can change although the target does not mention them, because another policy's values take effect.
+        """
+        if (target := self.target) is None:
+            return []
+        specs = []
+        for revision in islice(dropwhile(lambda other: other is not target, self._eligible_revisions()), 1, None):
+            spec, kept = revision.spec, target.spec
+            is_kept = set(spec.components) <= set(kept.components) and set(spec.tags) >= set(kept.tags)
+            if not (revision.is_deletion or revision.is_aborted) and (target.is_deletion or not is_kept):
+                specs.append(spec)
+            if revision.is_stable:
+                break
+        return specs
 
     @cached_property
     def is_staged(self) -> bool:

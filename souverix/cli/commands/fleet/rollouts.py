@@ -1,5 +1,6 @@
 """Commands that monitor and control rollouts. A rollout is named after its policy or job."""
 
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
@@ -64,6 +65,8 @@ ROLLOUTS.add_get(
 )
 ROLLOUTS.add_describe()
 
+_AWAITS_COMPLETION = re.compile(r"\s*state\s*=.*completed\s*", re.IGNORECASE)
+
 
 def require_not_stopped(rollout: rollout_pb2.Rollout, next_step: str = "") -> None:
     """Raises `RolloutStopped` if the rollout of a policy or job cannot complete without user action.
@@ -77,8 +80,8 @@ def require_not_stopped(rollout: rollout_pb2.Rollout, next_step: str = "") -> No
 def _require_completable(rollout: rollout_pb2.Rollout) -> None:
     """Like `require_not_stopped`, but also fails if a node is blocked while others have yet to get the revision."""
     require_not_stopped(rollout)
-    is_assigning = rollout.state == rollout_pb2.ROLLOUT_STATE_TAIL and not rollout.complete
-    if is_assigning and (blocked_count := sum(wave.blocked for wave in rollout.waves)):
+    is_updating = rollout.state in (rollout_pb2.ROLLOUT_STATE_RUNNING, rollout_pb2.ROLLOUT_STATE_TAIL)
+    if is_updating and not rollout.complete and (blocked_count := sum(wave.blocked for wave in rollout.waves)):
         raise _build_stopped_error(rollout, f"a safety check blocks {format_count(blocked_count, 'node')}")
 
 
@@ -91,9 +94,9 @@ def _build_stopped_error(rollout: rollout_pb2.Rollout, reason: str, next_step: s
 
 
 def _check_wait_conditions(client: Client, name: str, conditions: Sequence[str]) -> str:
-    """Checks the `wait` conditions for a rollout. A blocked node decides its state, but not its other fields."""
-    awaits_state = any(condition.strip().startswith("state") for condition in conditions)
-    on_mismatch = _require_completable if awaits_state else require_not_stopped
+    """Checks the `wait` conditions for a rollout. A blocked node rules out only the state COMPLETED."""
+    awaits_completion = any(map(_AWAITS_COMPLETION.fullmatch, conditions))
+    on_mismatch = _require_completable if awaits_completion else require_not_stopped
     return check_fields(ROLLOUTS, client, name, conditions, on_mismatch=on_mismatch)
 
 
