@@ -116,7 +116,7 @@ def test_a_revision_is_withheld_while_an_offline_connected_node_has_not_tested_i
     sites.wait(60)
 
     plan = sites.ctl("set policy global/sip --version sip=3.0 --dry-run").out
-    assert "plan: updates 1 connected node (duration unknown)" in plan
+    assert "plan: updates 1 connected node in about" in plan
     assert re.search(r"island \(1 node\) gets revision 1-\w+ until this change is stable", plan)
     assert "warning: the change is withheld from air-gapped island" in plan
 
