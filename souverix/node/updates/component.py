@@ -183,6 +183,7 @@ class Component:
         """
         try:
             if not self._agent_files.exists():  # The node was wiped.
+                self._reserve.cover(())
                 self._erase()
                 return DISK_RETRY_S
             pins_versions = self._gate.pins_versions
@@ -191,6 +192,7 @@ class Component:
                 self._publish_scripts()
             if not self._restore_secrets():
                 return CHECK_INTERVAL_S
+            self._reserve.cover(self._list_rollback_directories())
             if self._monotonic_s() >= self._next_step_s or (inputs_changed and not self._is_changing):
                 self._next_step_s = self._monotonic_s() + self._reconcile(self.record.update)
             self._end_drain_if_due()
@@ -204,6 +206,13 @@ class Component:
             self._next_step_s if self._soaking_update is None else min(self._next_step_s, self._soak_monitor.next_s)
         )
         return max(0.0, next_s - self._monotonic_s())
+
+    def _list_rollback_directories(self) -> list[Path]:
+        """Returns the known directories that a rollback would write to, or none if no update can roll back."""
+        if not (self._is_changing or self.record.soaking):
+            return []
+        names = (self._settings.environment.get("DIRECTORY"), self._settings.config_directory)
+        return [self._agent_files.path, *map(Path, filter(None, names))]
 
     @property
     def is_healthy(self) -> bool:

@@ -2,13 +2,16 @@
 
 The program that filled the disk usually takes any space that becomes free. The reserve is therefore released only for
 one operation at a time, and only by half, so that losing the released space does not prevent the next operation.
+
+The work directory's file system always has a reserve. A component's other file systems have one only during an update.
+That file has no name, so the application never sees it, and nothing is left behind if the service is killed.
 """
 
 import os
-import shutil
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from typing import BinaryIO
 
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY
 
@@ -20,36 +23,61 @@ _CHUNK_BYTES = 64 * 1024
 
 
 class DiskReserve:
-    """A preallocated file in the work directory. Errors are ignored, because the service also works without it."""
+    """Preallocated files, one per file system. Errors are ignored, because the service also works without them."""
 
     def __init__(self, work_dir: Path) -> None:
-        self._file = work_dir / COMPONENTS_DIRECTORY / ".reserve"
+        self._path = work_dir / COMPONENTS_DIRECTORY / ".reserve"
+        #: The unnamed files, by device number.
+        self._other_files: dict[int, BinaryIO] = {}
 
     def refill(self) -> None:
-        """Grows the reserve to its full size, unless that would leave the disk nearly full."""
-        with suppress(OSError):
-            if shutil.disk_usage(self._file.parent).free >= 2 * RESERVE_BYTES:
-                self._grow(RESERVE_BYTES)
+        """Grows the work directory's reserve to its full size, unless that would leave the disk nearly full."""
+        with suppress(OSError), os.fdopen(os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600), "r+b") as file:
+            _refill(file)
+
+    def cover(self, directories: Iterable[Path]) -> None:
+        """Keeps a reserve on the file systems of `directories`, and frees those of earlier calls on any others."""
+        old_files, self._other_files = self._other_files, {}
+        for directory in directories:
+            with suppress(OSError):
+                device = directory.stat().st_dev
+                if device != self._path.parent.stat().st_dev and device not in self._other_files:
+                    file = self._other_files[device] = old_files.pop(device, None) or _open_unnamed(directory)
+                    _refill(file)
+        for file in old_files.values():
+            file.close()
 
     @contextmanager
     def borrow(self) -> Iterator[None]:
-        """Frees half of the reserve if the disk is nearly full, and reclaims as much as possible afterwards."""
-        size_bytes = 0
-        with suppress(OSError):
-            if shutil.disk_usage(self._file).free < RESERVE_BYTES // 2:
-                size_bytes = self._file.stat().st_size
-                os.truncate(self._file, size_bytes // 2)
-        try:
+        """Frees half of the reserve on each nearly full disk, and reclaims as much as possible afterwards."""
+        with ExitStack() as stack:
+            files = list(self._other_files.values())
+            with suppress(OSError):
+                files.append(stack.enter_context(self._path.open("r+b", buffering=0)))
+            for file in files:
+                with suppress(OSError):
+                    if _measure_free_bytes(file) < RESERVE_BYTES // 2:
+                        size_bytes = os.fstat(file.fileno()).st_size
+                        file.truncate(size_bytes // 2)
+                        stack.callback(_grow, file, size_bytes)
             yield
-        finally:
-            if size_bytes:
-                self._grow(size_bytes)
 
-    def _grow(self, size_bytes: int) -> None:
-        with suppress(OSError):
-            descriptor = os.open(self._file, os.O_RDWR | os.O_CREAT, 0o600)
-            try:
-                for offset in range(os.fstat(descriptor).st_size, size_bytes, _CHUNK_BYTES):
-                    os.posix_fallocate(descriptor, offset, min(_CHUNK_BYTES, size_bytes - offset))
-            finally:
-                os.close(descriptor)
+
+def _open_unnamed(directory: Path) -> BinaryIO:
+    return os.fdopen(os.open(directory, os.O_RDWR | os.O_TMPFILE, 0o600), "r+b", buffering=0)
+
+
+def _measure_free_bytes(file: BinaryIO) -> int:
+    usage = os.statvfs(file.fileno())
+    return usage.f_bavail * usage.f_frsize
+
+
+def _refill(file: BinaryIO) -> None:
+    if _measure_free_bytes(file) >= 2 * RESERVE_BYTES:
+        _grow(file, RESERVE_BYTES)
+
+
+def _grow(file: BinaryIO, size_bytes: int) -> None:
+    with suppress(OSError):
+        for offset in range(os.fstat(file.fileno()).st_size, size_bytes, _CHUNK_BYTES):
+            os.posix_fallocate(file.fileno(), offset, min(_CHUNK_BYTES, size_bytes - offset))

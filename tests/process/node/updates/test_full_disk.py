@@ -1,6 +1,7 @@
 """A release fills the disk and dies during its soak. The disk is a real tmpfs, which also holds the temporary files."""
 
 import errno
+import shutil
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -50,6 +51,30 @@ def test_soak_ends_although_a_log_takes_all_free_space(
 
     host.run_until(fill_and_check, within_s=SOAK_S + 5)
     assert host.files() == {"app.conf": f"port {port}\n"}
+
+
+@pytest.mark.parametrize("full_directory", ["app", "app/config"])
+def test_rollback_succeeds_although_another_file_system_is_full(tmp_path: Path, full_directory: str) -> None:
+    if not can_mount(tmp_path):
+        pytest.skip("needs the permission to mount")
+    host, mount_point = Host(tmp_path), tmp_path / full_directory
+    mount_point.rename(content := tmp_path / "content")
+    with SmallDisk(mount_point, 3 * RESERVE_BYTES) as disk:
+        shutil.copytree(content, mount_point, symlinks=True, dirs_exist_ok=True)
+        host.update(host.packed("2"), config=config_json(port=2))
+        host.want(replace(host.packed("3"), config=config_json(port=3), attempt="a", soak_s=SOAK_S))
+        host.reach(UpdateState.SOAKING, UpdateState.SUCCEEDED)
+        host.kill()
+
+        def fill_and_check() -> bool:
+            disk.fill()
+            return host.states()[0] is UpdateState.ROLLED_BACK
+
+        host.run_until(fill_and_check, within_s=SOAK_S + 5)
+        disk.free_space()
+        host.run_for(1)
+        assert host.files() == {"app.conf": "port 2\n"}
+        assert shutil.disk_usage(mount_point).used < RESERVE_BYTES // 8
 
 
 def test_health_that_cannot_be_recorded_is_unknown(
