@@ -121,3 +121,41 @@ def test_a_running_script_keeps_its_permit_when_the_dispatchers_inbox_overflows(
     pair.fleet.advance(seconds=180)
 
     pair.check_that_b_follows_a()
+
+
+def test_a_script_waits_for_a_scheduled_partner_that_has_not_connected_since_the_restore(pair: Pair) -> None:
+    host = pair.hosts["a"]
+    host.stop()
+    host.configure({"connect_interval_s": 300})
+    host.start()
+    pair.fleet.advance(seconds=30)
+    backup = pair.zone.back_up()
+    pair.run("a", "reindex", seconds=1)
+    while not pair.list_running():
+        pair.fleet.advance(seconds=10)
+    pair.fleet.partition(host)
+    pair.zone.restore(backup)
+    pair.fleet.advance(seconds=1)
+
+    pair.run("b", "reindex", seconds=120)
+    assert pair.list_running() == ["a"]
+
+    pair.fleet.heal(host)
+    pair.fleet.advance(seconds=2 * DURATION_S)
+    first, second = pair.scripts.runs
+    assert first.end_s is not None
+    assert first.end_s <= second.start_s
+
+
+def test_scheduled_partners_do_not_wait_for_each_other_after_a_restore(pair: Pair) -> None:
+    for host in pair.hosts.values():
+        host.stop()
+        host.configure({"connect_interval_s": 60})
+        host.start()
+        pair.fleet.advance(seconds=30)
+    pair.zone.restore(pair.zone.back_up())
+    pair.fleet.advance(seconds=1)
+
+    pair.run("b", "reindex", seconds=180)
+
+    assert pair.list_running() == ["b"]

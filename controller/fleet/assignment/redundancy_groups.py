@@ -28,7 +28,14 @@ from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.domain_rules import path_to
 from controller.fleet.lifecycle.stages import COMMAND_ONLY_STAGES, LifecycleStage, get_lifecycle_stage
-from controller.fleet.state_view import StateView, exists, find_node_placement, get_authority_table, summarize_names
+from controller.fleet.state_view import (
+    StateView,
+    committed_state,
+    exists,
+    find_node_placement,
+    get_authority_table,
+    summarize_names,
+)
 from federation.events.aspects import CHANGE_PERMIT, DOMAIN_SPEC, LIFECYCLE, LINK_STATE, NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.internal.v1.assignment_pb2 import ChangePermit
@@ -377,6 +384,18 @@ def _is_connected(state_view: StateView, domain: str, subject: str) -> bool:
     return link is not None and link.mode in REACHABLE_MODES
 
 
+def _awaits_return_after_loss(state_view: StateView, domain: str, subject: str) -> bool:
+    """Returns whether a node that connects on a schedule was last seen before its controller was restored or rebuilt.
+
+    Such a node counts as connected for a whole interval, during which it may run a command that the log has lost.
+    """
+    write = state_view.winner(Key(domain, subject, LINK_STATE))
+    if write is None or write.body().mode != Mode.EDGE_CACHED:
+        return False
+    streams = committed_state(state_view).stream_directory.list_written_by(write.origin.controller)
+    return any(stream.origin.incarnation > write.origin.incarnation for stream in streams)
+
+
 def _is_draining(report: LatestReport) -> bool:
     return any(component.HasField("drain") for component in report.actual.components)
 
@@ -415,6 +434,9 @@ def _read_member(state_view: StateView, domain: str, node: str, *, counts_propos
             component_healths=healths,
         )
     )
+    if (why is None or why.is_idle) and _awaits_return_after_loss(state_view, domain, subject):
+        why = why or Unavailability("", is_present=True)
+        return Member(why._replace(reason="has not connected since a restore", is_change=True), healths)
     if why is None or not why.is_change:
         return Member(why, healths)
     start_ms = min((time.ToMilliseconds() for time in start_times), default=None)
