@@ -2,6 +2,8 @@
 
 from itertools import pairwise
 
+import pytest
+
 from tests.fleet.sites import RESTART_S, Daemon, Sites
 
 STRATEGY = "--max-unavailable 1 --soak-time 5s --yes"
@@ -95,3 +97,52 @@ def test_a_node_is_not_moved_while_its_zone_may_be_updating_it(sites: Sites) -> 
     sites.fleet.heal(zone)
     sites.wait_until(lambda: sites.get_state() == "COMPLETED", step_s=20)
     sites.ctl(move)
+
+
+@pytest.mark.parametrize("control", ["rollout abort global/trial", "delete policy global/trial --yes"])
+def test_untagged_nodes_leave_a_policy_whose_rollout_has_ended(sites: Sites, control: str) -> None:
+    nodes = add_nodes(sites)
+    sites.ctl("create policy global/base --version sip=1.0 --yes")
+    sites.ctl(f"create policy global/trial --node-tag trial --version sip=2.0 {STRATEGY}")
+    for node in nodes:
+        sites.ctl(f"set node {node.name} --tag trial")
+    wait_for_version(sites, nodes, "2.0")
+    sites.ctl("set policy global/trial --version sip=3.0 --yes")
+
+    sites.ctl(control)
+    for node in nodes:
+        sites.ctl(f"set node {node.name} --tag none")
+
+    wait_for_version(sites, nodes, "1.0")
+
+
+def test_queued_nodes_get_the_stable_revision_of_an_aborted_rollout(sites: Sites) -> None:
+    first = sites.add_node("n0")
+    sites.ctl(f"create policy global/sip --version sip=2.0 {STRATEGY}")
+    wait_for_version(sites, [first], "2.0")
+    sites.ctl("set domain global --observe-only --yes")
+    nodes = add_nodes(sites)
+    sites.ctl("set policy global/sip --version sip=3.0 --yes")
+    sites.ctl("rollout abort global/sip")
+
+    sites.ctl("set domain global --no-observe-only --yes")
+
+    assert_updated_in_turn(sites, nodes, "2.0")
+
+
+def test_untagged_nodes_of_a_site_leave_a_policy_without_a_bundle(sites: Sites) -> None:
+    island = sites.fleet.add_air_gapped_controller("island")
+    sites.fleet.root.send_bundle(island)
+    nodes = [sites.add_node(name, island) for name in ("n1", "n2")]
+    for node in nodes:
+        island.ctl(f"set node {node.name} --tag trial")
+    sites.ctl("create policy global/base --version sip=1.0 --yes")
+    sites.ctl(f"create policy global/trial --node-tag trial --version sip=2.0 {STRATEGY}")
+    sites.wait(30)
+    sites.fleet.root.send_bundle(island)
+    wait_for_version(sites, nodes, "2.0")
+
+    for node in nodes:
+        island.ctl(f"set node {node.name} --tag none")
+
+    assert_updated_in_turn(sites, nodes, "1.0")

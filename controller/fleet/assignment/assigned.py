@@ -90,8 +90,9 @@ from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.exceptions import get_exception_end_times
 from controller.fleet.rollouts.jobs import read_job
 from controller.fleet.rollouts.preconditions import explain_release_wait
+from controller.fleet.skew.builds import is_lagging, read_build
 from controller.fleet.skew.removed_features import explain_named_policy
-from controller.fleet.state_view import StateView, committed_state
+from controller.fleet.state_view import StateView, committed_state, get_authority_table
 from controller.fleet.supply.applications import find_application_blocker
 from controller.fleet.supply.installed import ContentMatch, compare_content, to_installed_component
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
@@ -103,6 +104,9 @@ from federation.state.state import FederationState
 from souverix.internal.v1.assignment_pb2 import StepComponent, TagSet
 from souverix.v1.domain_pb2 import DRIFT_CORRECTION_CORRECT
 from souverix.v1.node_pb2 import ComponentSpec
+
+#: The first feature level at which a controller starts steps for queued components.
+QUEUE_LEVEL = 2
 
 AWAITS_PINS = "the node's tags have changed, and the controller that manages its rollouts has not reassigned it yet"
 
@@ -164,6 +168,14 @@ class Assignments:
     def engaged_brakes(self) -> dict[str, Brake]:
         """Those of `brakes` that are engaged."""
         return {name: brake for name, brake in self.brakes.items() if brake.engaged_ms is not None}
+
+    def is_queue_served(self) -> bool:
+        """Returns whether the domain's master-of-record runs a release that starts steps for queued components."""
+        tree = get_authority_table(self.state_view)
+        master = record.master_of_record if (record := tree.get_record(self.domain)) else ""
+        if master == committed_state(self.state_view).controller:
+            return True
+        return not is_lagging(read_build(self.state_view, tree.find_domain_served_by(master) or ""), QUEUE_LEVEL)
 
     def list_excepted_policies(self, now_ms: int) -> list[str]:
         """Returns the unstaged policies that have an exception which has not expired."""
@@ -407,7 +419,7 @@ class AssignedNode:
     def find_queued_components(self, policy: str) -> set[str]:
         """Returns the components whose assigned spec waits only for a step of a policy (`queueing.py`)."""
         names = [name for name, source in self.record.queued_components.items() if source == policy]
-        history = self.assignments.staged.get(policy) if names else None
+        history = self.assignments.staged.get(policy) if names and self.assignments.is_queue_served() else None
         if history is None or history.target is None or history.is_fully_deleted or self._is_ahead_of_target(policy):
             return set()  # No step is coming.
         overrides = self.declaration.override.components

@@ -288,7 +288,7 @@ RULES: Final[dict[drift_pb2.WaitReason, Rule]] = {
         "A retag, or the end of observe-only mode, a restore hold or a block, changes a staged policy's component.",
         "the node's step in that policy's rollout, or an override of the version",
         (aspects.DESIRED_STATE, *_PROGRESS),
-        _DECISIONS,
+        (aspects.CONTROLLER_BUILD, *_DECISIONS),
     ),
     drift_pb2.WAIT_REASON_GROUP: Rule(
         checks.check_group,

@@ -1,7 +1,16 @@
 """A queued component changes only in a step."""
 
+from functools import partial
+
+import pytest
+
 from controller.fleet.assignment.evidence import REACTION_MS
 from controller.fleet.assignment.stepping import StartResult
+from controller.fleet.skew.builds import FIRST_BUILD, publish_build
+from souverix.v1.build_pb2 import Build
+from souverix.version import FEATURE_LEVEL
+from tests.support.fakes.memory_controller import child_controller
+from tests.support.waits import read_maintained_state
 from tests.unit.controller.fleet.assignment.assigned_node import DOWN, V1, V2, V3, AssignmentHarness, component_spec
 
 
@@ -64,3 +73,15 @@ def test_a_component_that_reaches_its_spec_leaves_the_queue() -> None:
     site = site_after_observing()
     site.report(V2)
     assert not site.node.record.queued_components
+
+
+@pytest.mark.parametrize(("build", "is_queued"), [(FIRST_BUILD, False), (Build(feature_level=FEATURE_LEVEL), True)])
+def test_a_component_waits_only_if_the_master_of_record_knows_the_queue(build: Build, is_queued: bool) -> None:
+    """The queue was written before a rollback to 0.1.0, or by a controller that stood in during a partition."""
+    site = site_after_observing()
+    site.submit(partial(publish_build, build=build))
+    reader = child_controller(site.root, "zone-control", "zone")
+
+    sent = read_maintained_state(reader.state, site.domain, "n1", site.root.now_ms).apply
+
+    assert list(sent.components) == ([] if is_queued else ["sip"])
