@@ -29,6 +29,7 @@ from controller.fleet.assignment.record import (
     write_assignment,
 )
 from controller.fleet.assignment.rules import choose_first_revision, id_or_empty
+from controller.fleet.assignment.states import UNAVAILABLE
 from controller.fleet.desired.effective import PolicyAtRevision
 from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.history import histories_on_path
@@ -39,6 +40,7 @@ from federation.state.recovery import Action, RecoveryStatus
 from federation.writes.placement import can_repeat_arrival, find_lost_arrival, move_node, repeat_arrival, undo_move
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import records_pb2
+from souverix.internal.v1.assignment_pb2 import TagSet
 
 
 def assign_new_node(proposal: Proposal, domain: str, subject: str, principal: str, *, unconfirmed: bool) -> None:
@@ -70,6 +72,9 @@ def reassign_if_retagged(node: AssignedNode) -> bool:
         return [revision for revision in revisions[policy] if node.is_selected_by(policy, revision)]
 
     old_selection, old_state = {policy: list_selecting(policy) for policy in revisions}, node.effective
+    for step in node.record.steps:
+        if step.state in UNAVAILABLE and not step.HasField("start_tags"):
+            step.start_tags.CopyFrom(TagSet(values=sorted(node.recorded_tags)))
     node.record_current_tags()
     changed_policies = [policy for policy in revisions if list_selecting(policy) != old_selection[policy]]
     is_running = bool(node.report.actual.ByteSize())

@@ -5,6 +5,7 @@ These functions modify `AssignedNode.record`. The caller checks the wave, asks t
 
 import enum
 from collections.abc import Sequence
+from typing import Final
 
 from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.assignment.evidence import has_rolled_back, is_down
@@ -24,7 +25,11 @@ from controller.fleet.assignment.states import AWAITING_RESULT, IN_PROGRESS, UNA
 from controller.fleet.state_view import committed_state, set_time
 from federation.events.aspects import PLACEMENT
 from souverix.internal.v1.assignment_pb2 import STEP_STATE_SUCCEEDED, STEP_STATE_UPDATING, StepComponent
-from souverix.v1.node_pb2 import RUNTIME_HEALTH_FAILED
+from souverix.trust.secret_values import PREFIX
+from souverix.v1.node_pb2 import RUNTIME_HEALTH_FAILED, DesiredState
+
+#: The size limit of `Step.start_override`. An assignment is rewritten whenever one of its steps changes state.
+MAX_RETAINED_OVERRIDE_BYTES: Final = 8 * 1024
 
 
 class StartResult(enum.Enum):
@@ -94,6 +99,7 @@ def start_step(
         is_partial=node.is_partial_update(policy, revision, components),
         local_retries=history.local_retries,
     )
+    _retain_declaration(node, step, last_step)
     is_pin_unapplied = is_withdrawable(last_step) and last_step.revision == pinned_id
     replaced_id = get_replaced_revision(last_step) if is_pin_unapplied else pinned_id
     if replaced_id != step.previous_revision:
@@ -147,6 +153,22 @@ def start_job_step(
     )
     set_time(step.expire_time, expire_ms)
     return _add_step(node, step, now_ms)
+
+
+def _retain_declaration(node: AssignedNode, step: Step, last_step: Step) -> None:
+    """Stores what an urgent rollback needs to leave out later edits of the node (`urgent_rollbacks.py`)."""
+    if step.is_urgent:
+        override = last_step.start_override
+        if last_step.HasField("start_tags"):
+            step.start_tags.CopyFrom(last_step.start_tags)
+    else:
+        specs = node.declaration.override.components
+        override = DesiredState(
+            components={item.name: specs[item.name] for item in step.components if item.name in specs}
+        )
+    # A secret that is removed from the override must not stay in the node's state.
+    if 0 < override.ByteSize() <= MAX_RETAINED_OVERRIDE_BYTES and PREFIX.encode() not in override.SerializeToString():
+        step.start_override.CopyFrom(override)
 
 
 def _interrupts_soak(node: AssignedNode, policy: str, revision: str, last_step: Step, now_ms: int) -> bool:

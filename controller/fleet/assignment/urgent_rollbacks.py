@@ -6,8 +6,8 @@ exception is a node that stays down after the rollback, which an edit must be ab
 The assigned spec can have further edits. For example, sip 2.0 is soaking when a freeze begins, an unstaged policy adds
 a route, and the rollout is aborted. The node must get sip 1.0 without the route. The first rule that applies wins:
 
-1. Edits are left out, newest first, until the spec explains the node's last update. An override can only be left out as
-   a whole, because its earlier values are not retained.
+1. Edits are left out, newest first, until the spec explains the node's last update. The step retains the node's earlier
+   tags and override. An override that is large or has secrets is not retained, and can only be left out as a whole.
 2. Only the version is delivered, if the node keeps or restores the right configuration by itself.
 3. The rollback is not urgent, and waits like the edit.
 
@@ -19,6 +19,7 @@ from dataclasses import replace
 from typing import Final
 
 from controller.fleet.assignment.assigned import AssignedNode
+from controller.fleet.assignment.record import Step, find_step
 from controller.fleet.assignment.report import matches
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.assignment.soaks import parse_attempt
@@ -64,7 +65,7 @@ def _find_earlier_spec(
     attempts = (update.attempt for update in node.report.get_component_state(name).updates[:1])
     sent_ids = (revision_id for source, revision_id in map(parse_attempt, attempts) if source == policy)
     pins = {aborted_id, revision, *(pin for pin in sent_ids if node.assignments.revision(policy, pin))}
-    for declaration, revisions in _iter_earlier_inputs(node, name):
+    for declaration, revisions in _iter_earlier_inputs(node, find_step(node.record, policy) or Step(), name):
         states = {pin: node.merge_with(revisions | {policy: pin}, declaration) for pin in pins}
         specs = {pin: node.render(state).components.get(name) for pin, state in states.items()}
         if any(_was_last_sent(node, name, spec) for spec in specs.values()):
@@ -72,11 +73,15 @@ def _find_earlier_spec(
     return None
 
 
-def _iter_earlier_inputs(node: AssignedNode, name: str) -> Iterator[tuple[NodeDeclaration, dict[str, str]]]:
-    """Yields the node's override and the revisions of unstaged policies: first as they are, then with fewer edits."""
+def _iter_earlier_inputs(node: AssignedNode, step: Step, name: str) -> Iterator[tuple[NodeDeclaration, dict[str, str]]]:
+    """Yields the node's declaration and the revisions of unstaged policies: as they are, then with fewer edits."""
     declarations = [node.declaration]
+    if name in step.start_override.components:
+        declarations.append(node.declaration._replace(override=step.start_override))
     if name in node.declaration.override.components:
         declarations.append(node.declaration._replace(override=node_pb2.DesiredState()))
+    if step.HasField("start_tags"):
+        declarations += [declaration._replace(tags=frozenset(step.start_tags.values)) for declaration in declarations]
     yield from ((declaration, {}) for declaration in declarations)
     edits = {
         policy: [revision for revision in history.revisions if revision.is_approved and not revision.is_loser]
