@@ -112,7 +112,7 @@ def test_a_node_keeps_its_newer_configuration_until_the_site_has_rolled_it_out(s
     assert "has arrived with" not in island.ctl("describe node n1").out
 
 
-@pytest.mark.parametrize("cause", ["bundle", "own policy", "override", "live link"])
+@pytest.mark.parametrize("cause", ["bundle", "empty bundle", "own policy", "override", "live link"])
 def test_a_site_downgrades_a_node_from_elsewhere_on_purpose(sites: Sites, cause: str) -> None:
     """Only the node's former zone has declared version 2.0."""
     fleet = sites.fleet
@@ -133,6 +133,8 @@ def test_a_site_downgrades_a_node_from_elsewhere_on_purpose(sites: Sites, cause:
 
     if cause == "bundle":
         fleet.root.ctl("create policy global/other --node-tag other --version db=1.0 --yes")
+        fleet.root.send_bundle(site)
+    elif cause == "empty bundle":
         fleet.root.send_bundle(site)
     elif cause == "own policy":
         site.ctl("create policy site/sip --version sip=1.0 --yes")

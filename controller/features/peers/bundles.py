@@ -496,11 +496,13 @@ class BundleMethods(ServicePart):
     async def _record_report_stall(self, parent: str) -> None:
         """Records a change in whether node reports are paused or lost. A sync session would show this by itself."""
         replica, key, stall = self._replica, get_report_stall_key(self._own_domain), ReportStall()
+        if (recorded := key.read(replica.state) or ReportStall()).HasField("parent_bundle_time"):
+            stall.parent_bundle_time.CopyFrom(recorded.parent_bundle_time)
         if (complete_ms := find_last_complete_ms(replica, parent)) is not None:
             stall.since_time.FromMilliseconds(complete_ms)
         elif replica.is_stalled:
             stall.since_time.FromMilliseconds(replica.nodes_observed_ms)
-        if stall != (key.read(replica.state) or ReportStall()):
+        if stall != recorded:
             principal = f"controller:{replica.state.controller}"
             await replica.journal().submit(lambda proposal: proposal.write(*key, stall, principal=principal))
 

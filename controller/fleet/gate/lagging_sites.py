@@ -24,9 +24,9 @@ from controller.fleet.assignment.record import owner_domain
 from controller.fleet.configuration_drift import compute_configuration_hash
 from controller.fleet.desired.effective import EffectiveState, GovernedField
 from controller.fleet.drift_waivers import CONFIGURATION_FIELD, VERSION_FIELD
-from controller.fleet.state_view import committed_state, get_authority_table
-from controller.fleet.twin.hops import hops_between, recorded_link
-from controller.fleet.twin.progress import find_last_write_ms
+from controller.fleet.state_view import StateView, committed_state, get_authority_table
+from controller.fleet.twin.hops import Hop, hops_between, recorded_link
+from controller.fleet.twin.progress import find_last_write_ms, get_parent_bundle_ms
 from federation.events.aspects import DESIRED_STATE, EXISTENCE
 from federation.events.identifiers import Key
 from souverix.component_versions import is_downgrade
@@ -144,8 +144,13 @@ def _lags_behind(node: AssignedNode, owner: str, time_ms: int, now_ms: int) -> b
     state = committed_state(node.state_view)
     if not (hops := hops_between(get_authority_table(node.state_view), node.domain, owner)):
         return False
-    links = (recorded_link(node.state_view, hop) for hop in hops)
     return bool(state.backlog_holds) or not (
-        all(link.state == PEER_LINK_STATE_UP or link.last_heard_time.ToMilliseconds() >= time_ms for link in links)
+        all(_has_synced_since(node.state_view, hop, time_ms) for hop in hops)
         or find_last_write_ms(state, hops[-1].far, now_ms) >= time_ms
     )
+
+
+def _has_synced_since(state_view: StateView, hop: Hop, time_ms: int) -> bool:
+    """Returns whether a session or a bundle has brought a hop's child all that its parent had at `time_ms`."""
+    link, bundle_ms = recorded_link(state_view, hop), get_parent_bundle_ms(committed_state(state_view), hop.domain)
+    return link.state == PEER_LINK_STATE_UP or max(link.last_heard_time.ToMilliseconds(), bundle_ms) >= time_ms

@@ -163,7 +163,7 @@ RULES: Final[dict[drift_pb2.WaitReason, Rule]] = {
         "The node has arrived with a version or configuration that may come from a newer revision of its policy.",
         "that revision, newer data from the policy's domain, an override, or the site's own policy",
         (aspects.PLACEMENT, aspects.DESIRED_STATE, *_PROGRESS),
-        _DECISIONS,
+        (aspects.REPORT_STALL, *_DECISIONS),
     ),
     drift_pb2.WAIT_REASON_GUARD: Rule(
         checks.check_guard,

@@ -17,6 +17,7 @@ from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.events.incarnations import is_restored
 from federation.state.state import FederationState
+from federation.writes.proposal import Proposal
 from souverix.internal.v1.records_pb2 import LogRolledBack, ReportStall
 
 #: The lanes whose events are sent in the order in which they were written. Control events overtake a backlog.
@@ -87,6 +88,21 @@ def cap_at_backlog(state: FederationState, controller: str, now_ms: int, write_m
 def get_report_stall_key(domain: str) -> Key[ReportStall]:
     """Returns the key under which a domain's controller tells the recipients of its bundles that reports are paused."""
     return Key(domain, f"report-stalls/{domain}", REPORT_STALL)
+
+
+def record_parent_bundle(proposal: Proposal, create_ms: int) -> None:
+    """Drafts the creation time of a completely imported bundle from the parent, capped at this controller's clock."""
+    key, create_ms = get_report_stall_key(proposal.identity.domain), min(create_ms, proposal.wall_ms)
+    record = key.read(proposal) or ReportStall()
+    if create_ms > record.parent_bundle_time.ToMilliseconds():
+        record.parent_bundle_time.FromMilliseconds(create_ms)
+        proposal.write(*key, record, principal=f"controller:{proposal.identity.controller}")
+
+
+def get_parent_bundle_ms(state: FederationState, domain: str) -> int:
+    """Returns the time that `record_parent_bundle` has recorded at a domain's controller, or 0."""
+    time_ms: int = (get_report_stall_key(domain).read(state) or ReportStall()).parent_bundle_time.ToMilliseconds()
+    return time_ms
 
 
 def cap_at_report_stall(state: FederationState, domain: str, write_ms: int) -> int:

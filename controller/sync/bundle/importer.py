@@ -10,7 +10,7 @@ A dry run takes the same steps, but submits its proposals to a `DryRun`, and sto
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import islice
@@ -23,6 +23,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from controller.content.blobs import BlobStore, BlobStoreError
 from controller.content.owners import ContentClaim
 from controller.errors.exceptions import ServiceError
+from controller.fleet.twin.progress import record_parent_bundle
 from controller.replica.journal import CommitResult
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import open_in_thread, run_uninterrupted
@@ -41,7 +42,7 @@ from controller.sync.content.stored_sboms import find_missing_chunks, store_chun
 from controller.sync.link_scope import get_link_scope
 from controller.sync.log_search import search_log
 from controller.sync.verification import StateVerifier
-from federation.errors import InvalidWrite
+from federation.errors import InvalidWrite, SigningKeyNotActive
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
@@ -241,6 +242,8 @@ class BundleImporter:
             is_up_to_date = self._ledger.is_newest(manifest) and not result.missing_volumes
             if self._holds and self._state.backlog_holds and is_up_to_date:
                 await run_uninterrupted(self._end_holds())
+            if peer.is_parent and is_up_to_date:
+                await self._record_bundle_time(manifest)
             await self._verify_state(reader)
         if peer.is_parent:
             completed_digests = {
@@ -254,6 +257,11 @@ class BundleImporter:
         own_hold, *inherited_holds = self._holds
         held_links = {hold.link for hold in inherited_holds}
         await self._replica.journal().submit(lambda proposal: end_holds(proposal, held_links, own_hold.start_hlc))
+
+    async def _record_bundle_time(self, manifest: bundle_pb2.Manifest) -> None:
+        draft = partial(record_parent_bundle, create_ms=manifest.create_time.ToMilliseconds())
+        with suppress(SigningKeyNotActive):  # The bundle may predate a rebuilt controller's key, or revoke the key.
+            await self._replica.journal().submit(draft)
 
     async def _record_incomplete(self, peer: BundlePeer, forked_streams: Iterable[StreamId] = ()) -> None:
         await asyncio.to_thread(
