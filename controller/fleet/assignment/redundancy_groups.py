@@ -390,7 +390,7 @@ def _awaits_return_after_loss(state_view: StateView, domain: str, subject: str) 
     Such a node counts as connected for a whole interval, during which it may run a command that the log has lost.
     """
     write = state_view.winner(Key(domain, subject, LINK_STATE))
-    if write is None or write.body().mode != Mode.EDGE_CACHED:
+    if write is None or write.body().mode != Mode.EDGE_CACHED.value:
         return False
     streams = committed_state(state_view).stream_directory.list_written_by(write.origin.controller)
     return any(stream.origin.incarnation > write.origin.incarnation for stream in streams)

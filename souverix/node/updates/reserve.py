@@ -42,7 +42,8 @@ class DiskReserve:
             with suppress(OSError):
                 device = directory.stat().st_dev
                 if device != self._path.parent.stat().st_dev and device not in self._other_files:
-                    file = self._other_files[device] = old_files.pop(device, None) or _open_unnamed(directory)
+                    file = old_files.pop(device) if device in old_files else _open_unnamed(directory)
+                    self._other_files[device] = file
                     _refill(file)
         for file in old_files.values():
             file.close()
