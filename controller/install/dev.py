@@ -25,6 +25,7 @@ import tomlkit
 
 from controller.eventlog import die_with_parent
 from controller.pki.signing import Ed25519Signer
+from controller.replica.continuity import permit_log_creation
 from controller.replica.genesis import create_genesis
 from federation.events.identifiers import get_controller_id_for_domain
 from souverix.dial.dialer import Dialer
@@ -152,6 +153,7 @@ def _write_configs(directory: Path, address: str) -> None:
     signer.save(directory / "signing-key.pem")
     genesis = create_genesis(root, signer, controller_id, DOMAIN)
     (directory / "genesis.bin").write_bytes(genesis.SerializeToString())
+    permit_log_creation(directory / "controller")
     controller = {
         "controller": {"id": controller_id, "domain": DOMAIN, "data_dir": "controller"},
         "listen": {"address": address},
