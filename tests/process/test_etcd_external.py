@@ -69,7 +69,7 @@ async def test_a_user_with_access_to_only_the_prefix_can_maintain_the_log(etcd: 
     ],
     ids=["password", "password and client certificate"],
 )
-async def test_the_size_is_unknown_if_status_requires_the_root_role(
+async def test_the_size_comes_from_the_metrics_if_status_requires_the_root_role(
     etcd: EtcdProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, without_token: tuple[StatusCode, str]
 ) -> None:
     """Reproduces the behaviour of etcd 3.5.30 on any version."""
@@ -88,7 +88,8 @@ async def test_the_size_is_unknown_if_status_requires_the_root_role(
     async with open_etcd_log(etcd.endpoint, password=password) as log:
         assert log.identity == identity
         storage = await ArchivedLog(log, ArchiveDirectory(tmp_path / "archive")).measure_storage()
-    assert storage.store is None
+    assert storage.store is not None
+    assert 0 < storage.store.file_bytes < storage.store.quota_bytes
 
 
 async def test_request_survives_repeated_role_changes_for_other_users(

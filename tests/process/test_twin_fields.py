@@ -33,6 +33,8 @@ UNSET_FIELDS = {
     "ActualState.follows_moves": "needs certificate renewal at an enrollment listener",
     "AgentKey.certificate_renewed_from": "needs certificate renewal at an enrollment listener",
     "ComponentState.is_unmanaged": "needs a component without an updater",
+    "ComponentState.secret_files": "needs a secret",
+    "SecretFiles": "needs a secret",
     "ApplyStatus.managed": "needs `souverixctl apply`",
     "ManualChange.reason": "needs `souverixctl apply`",
     "ComponentUpdate.failed_component": "needs components that fail together",
