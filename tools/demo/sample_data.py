@@ -10,6 +10,7 @@ import shlex
 import shutil
 import zipfile
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
 import click
@@ -80,6 +81,9 @@ def populate(demo: Demo) -> None:
         " --wave 20% --wave 50% --max-unavailable 1 --soak-time 20s --yes"
     )
     _cause_rollback(demo)
+    # A region tells the root that a zone is connected only once that zone has caught up.
+    for zone in (ZONE, HARBOUR_ZONE):
+        wait_until(partial(_is_current, zone), f"the root to know that {zone} is connected")
 
 
 def ctl(line: str, *paths: Path | str) -> str:
@@ -144,6 +148,12 @@ def _wait_for_no_nodes(demo: Demo, domain: str, node_filter: str) -> None:
     request = node_pb2.ListNodesRequest(domain=domain, filter=node_filter)
     with demo.federation.client(domain) as client:
         wait_until(lambda: not client.fetch_all(request).nodes, f"no node at {domain} to match {node_filter}")
+
+
+def _is_current(domain: str) -> bool:
+    with contextlib.suppress(AssertionError):
+        return bool(ctl(f"--context {ROOT} --current get nodes --domain {domain}"))
+    return False
 
 
 def _carry_bundle(demo: Demo, source: str, destination: str) -> None:
