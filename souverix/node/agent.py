@@ -148,7 +148,8 @@ class Agent:
         )
         configuration = ConfigurationStore(config_directory, database, node)
         state_dir = config_directory.parent
-        self._components = Components(state_dir, settings.components, settings.applications.updaters)
+        applications = settings.applications
+        self._components = Components(state_dir, settings.components, applications.updaters, applications.list_added)
         self._rotations = OfferedRotations(state_dir)
         logs = CollectedLogs(settings.logs, state_dir)
         scripts = Scripts(settings, state_dir)

@@ -13,6 +13,8 @@ from typing import Any
 import pytest
 import yaml
 
+from souverix.node.updates.declaration import read_service_settings
+from souverix.node.updates.installation import Installation, ReleaseSetup, ReleaseSetups
 from souverix.node.updates.updater import CallResult
 from souverix.trust.documents import sha256_digest
 from tests.fleet.applications import patch_updater_service
@@ -124,6 +126,17 @@ class Sites:
         daemon.host.configure({"components.exporter": component})
         daemon.host.start()
         return exporter
+
+    def add_application(self, daemon: Daemon, *, configuration: object = None) -> Daemon:
+        """Gives the node of `daemon` the installed application `shop`, of which its agent has no record."""
+        name, host = f"{daemon.name}-shop", daemon.host
+        shop = self._daemons[name] = Daemon(name, self.fleet.directory / f"{name}.json", configuration)
+        host.stop()
+        host.configure({"applications": {"updaters": ["files"], "directory": str(host.directory / "applications")}})
+        setup = ReleaseSetup(version=shop.version, updater="files", environment={"NODE": name})
+        Installation("shop", read_service_settings(host.settings_file)).write(ReleaseSetups(current=setup))
+        host.start()
+        return shop
 
     def add_pair(self, site: str, controller: Controller | None = None) -> tuple[Daemon, Daemon]:
         """Adds the nodes `SITE-a` and `SITE-b`, with the labels `pair` and `side`."""

@@ -9,6 +9,7 @@ import pytest
 
 from souverix.cli.exit_codes import ExitCode
 from souverix.node.main import main as souverix_node
+from souverix.node.updates.applications import Applications
 from souverix.node.updates.updater import CallResult
 from souverix.node.work.reported_state import compute_fingerprint
 from souverix.node.work.reporter import Reporter
@@ -236,6 +237,73 @@ def test_an_agent_upgrade_does_not_undo_a_local_edit_of_a_component_whose_config
     sites.wait(60)
 
     assert read_configuration(exporter) == {"log": "debug"}
+
+
+@pytest.mark.parametrize("outage", [(Applications, "refresh"), (Daemon, "run_verb")], ids=["unlisted", "uninspected"])
+def test_an_application_keeps_its_keys_after_its_agent_has_lost_its_state(
+    sites: Sites, outage: tuple[type, str]
+) -> None:
+    """The agent connects before the updater service has listed or inspected the application."""
+    node = sites.add_node("n1")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(*outage, lambda *_: CallResult(1, "still booting"))
+        shop = sites.add_application(node, configuration=EXISTING)
+        sites.ctl("create policy global/shop --updater shop=files --version shop=1.0 --yes")
+        sites.wait(10)
+        sites.ctl("set policy global/shop --config shop:log=info --yes")
+        sites.wait(10)
+    sites.wait(90)
+    assert read_configuration(shop) == EXISTING
+    assert "existing keys port, trunk" in sites.ctl("get drift n1").out
+
+    sites.ctl("set policy global/shop --config-mode replace --yes")
+    sites.wait(30)
+    assert read_configuration(shop) == {"log": "info"}
+
+
+@pytest.mark.parametrize("command", ["set policy global/sip --config sip:port=5061 --yes", "command apply-desired n1"])
+def test_a_key_that_is_added_to_an_adopted_configuration_is_drift(sites: Sites, command: str) -> None:
+    """The first declaration equals the node's file, so no update ever writes it."""
+    node = add_configured_node(sites)
+    sites.push("1.0", None, trunk=EXISTING["trunk"], port=EXISTING["port"])
+    sites.wait(40)
+    node.config_file.write_text(json.dumps(EXISTING | {"debug": True}))
+    node.host.restart()
+    sites.wait(40)
+    assert not node.restarts
+
+    sites.ctl(command)
+    sites.wait(60)
+
+    assert read_configuration(node).keys() == EXISTING.keys()
+
+
+def test_a_first_declaration_that_was_rolled_back_adopts_nothing(sites: Sites) -> None:
+    node = add_configured_node(sites)
+    sites.ctl("create policy global/sip --version sip=bad --config sip:log=info --config-mode replace --yes")
+    sites.wait(60)
+    assert node.versions == ["bad", "1.0"]
+
+    sites.ctl("set policy global/sip --version sip=1.0 --config sip:log=warn --config-mode merge --yes")
+    sites.wait(60)
+
+    assert read_configuration(node) == EXISTING
+
+
+def test_withdrawing_a_configuration_removes_only_what_a_revert_restores(sites: Sites) -> None:
+    node, edited_node = sites.add_node("n1"), sites.add_node("n2")
+    sites.push("1.0", None, log="info")
+    sites.wait(30)
+    edited_node.config_file.write_text(json.dumps(EXISTING))
+    sites.wait(40)
+
+    sites.push("1.0", None)
+    sites.wait(30)
+    assert (read_configuration(node), read_configuration(edited_node)) == ({}, EXISTING)
+
+    sites.push("1.0", None, log="info")
+    sites.wait(30)
+    assert read_configuration(node) == {"log": "info"}
 
 
 def test_a_write_is_refused_if_an_older_controller_would_erase_keys(sites: Sites) -> None:

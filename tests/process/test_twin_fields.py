@@ -59,6 +59,8 @@ UNSET_FIELDS = {
 
 #: Fields that may or may not be set, depending on when the twin is read.
 TRANSIENT_FIELDS = {
+    "ComponentState.configuration_was_declared_earlier": "while a declared configuration drifts or cannot be inspected",
+    "ComponentState.is_uninspected_installation": "while an application cannot be inspected",
     "ReplicationLag.replay_required": "while the node has a backlog",
     "ReplicationLag.replay_eta": "while the node has a backlog",
     "ReplicationLag.estimated_duration": "while the node has a backlog",

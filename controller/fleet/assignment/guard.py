@@ -207,13 +207,13 @@ def find_unguarding_controller(state_view: StateView, domain: str) -> str:
 def may_have_own_configuration(state: node_pb2.ComponentState) -> bool:
     """Returns whether a component may run a configuration that no desired state has supplied or overwritten yet."""
     # Only the agent writes the configuration of a component that has no updater.
-    if state.configuration_was_declared or state.is_unmanaged:
+    if state.configuration_was_declared or state.configuration_was_declared_earlier or state.is_unmanaged:
         return False
     if any(update.config_hash and update.state not in _UNDONE_STATES for update in state.updates):
         return False
-    # A new agent connects before its first inspection. An application is inspected only after it has been declared.
+    # A new agent connects before its first inspection. A new application is inspected only after it has been declared.
     is_uninspected = state.health == node_pb2.RUNTIME_HEALTH_UNKNOWN and not (state.version or state.is_application)
-    return bool(state.config_hash) or is_uninspected
+    return bool(state.config_hash) or is_uninspected or state.is_uninspected_installation
 
 
 def is_configuration_withdrawn(spec: node_pb2.ComponentSpec, state: node_pb2.ComponentState) -> bool:

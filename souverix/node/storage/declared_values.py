@@ -9,13 +9,19 @@ until the node reports it as applied, so an edit is delivered without a per-node
 
 import json
 from collections.abc import Callable, Collection, Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple, Self
 
 from souverix.node.storage.statedir import Database
 from souverix.v1 import node_pb2
 
 MAX_CONFIG_HASHES = 8
 """Configurations remembered per component. A rollback returns to one of the most recent."""
+
+#: Stored among a component's hashes in place of `has_run_configuration`, because release 0.1.0 rejects another field.
+_HAS_RUN_MARKER = "has-run"
+
+#: The states of an update whose outcome no longer changes.
+_SETTLED_STATES = (node_pb2.UPDATE_STATE_SUCCEEDED, node_pb2.UPDATE_STATE_ROLLED_BACK, node_pb2.UPDATE_STATE_FAILED)
 
 
 class Declaration(NamedTuple):
@@ -37,6 +43,18 @@ class _ComponentValues(NamedTuple):
     is_applied: bool = False
     #: The ID of the command that asked to apply the spec again, until the component has reached it.
     repair: str = ""
+    #: Whether the component has ever run a declared configuration, other than during an update that could still fail.
+    has_run_configuration: bool = False
+
+    @classmethod
+    def decode(cls, fields: list[Any]) -> Self:
+        values = cls(*fields)
+        hashes = [config_hash for config_hash in values.config_hashes if config_hash != _HAS_RUN_MARKER]
+        return values._replace(config_hashes=hashes, has_run_configuration=hashes != values.config_hashes)
+
+    def encode(self) -> list[object]:
+        hashes = [*self.config_hashes, _HAS_RUN_MARKER] if self.has_run_configuration else self.config_hashes
+        return [self.has_version, hashes, self.spec_digest, self.is_applied, self.repair]
 
 
 class DeclaredValues:
@@ -45,7 +63,7 @@ class DeclaredValues:
     def __init__(self, database: Database, node: str) -> None:
         self._database, self._node = database, node
         stored_values = json.loads(database.node(node)["declared_values"] or "{}")
-        self._components = {name: _ComponentValues(*values) for name, values in stored_values.items()}
+        self._components = {name: _ComponentValues.decode(fields) for name, fields in stored_values.items()}
 
     def record(
         self,
@@ -72,11 +90,11 @@ class DeclaredValues:
             if target.is_removal:
                 has_version, hashes = False, []
             is_report_due |= (has_version, hashes) != (old.has_version, old.config_hashes)
-            components[name] = (
-                old._replace(has_version=has_version, config_hashes=hashes)
-                if old.spec_digest == target.spec_digest
-                else _ComponentValues(has_version, hashes, target.spec_digest)
-            )
+            has_run = old.has_run_configuration and not target.is_removal
+            new = old._replace(has_version=has_version, config_hashes=hashes, has_run_configuration=has_run)
+            if old.spec_digest != target.spec_digest:
+                new = new._replace(spec_digest=target.spec_digest, is_applied=False, repair="")
+            components[name] = new
         self._store(components)
         return is_report_due
 
@@ -92,6 +110,24 @@ class DeclaredValues:
         }
         self._store(self._components | reached)
         return bool(reached)
+
+    def mark_configured(self, state: node_pb2.ActualState) -> None:
+        """Durably marks the components that run a declared configuration in `state`, which `describe` has filled in.
+
+        The update history cannot tell, because it is short, and a declaration that equals the file needs no update.
+        """
+        configured = {
+            component.name: self._components[component.name]._replace(has_run_configuration=True)
+            for component in state.components
+            if component.configuration_was_declared
+            and not component.is_unmanaged
+            and all(
+                update.state in _SETTLED_STATES
+                for update in component.updates
+                if update.config_hash == component.config_hash
+            )
+        }
+        self._store(self._components | configured)
 
     def request_repair(self, names: Collection[str], command: str) -> None:
         """Durably marks components as not applied, so that the controller sends their specs again."""
@@ -116,7 +152,8 @@ class DeclaredValues:
 
     def _store(self, components: dict[str, _ComponentValues]) -> None:
         if components != self._components:
-            self._database.update_node(self._node, declared_values=json.dumps(components))
+            stored_values = {name: values.encode() for name, values in components.items()}
+            self._database.update_node(self._node, declared_values=json.dumps(stored_values))
             self._components = components
 
     def describe(self, state: node_pb2.ActualState) -> None:
@@ -125,5 +162,7 @@ class DeclaredValues:
             if declared_values := self._components.get(component.name):
                 component.version_was_declared = declared_values.has_version
                 component.configuration_was_declared = component.config_hash in declared_values.config_hashes
+                if not component.configuration_was_declared:
+                    component.configuration_was_declared_earlier = declared_values.has_run_configuration
                 if declared_values.is_applied:
                     component.applied_spec_digest = declared_values.spec_digest

@@ -4,7 +4,7 @@ The updater service does not trust the agent, and repeats all checks.
 """
 
 import shutil
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 
 from souverix.files import write_durably
@@ -19,18 +19,31 @@ from souverix.settings.applications import MAX_APPLICATIONS, REMOVALS
 
 
 class ApplicationNames:
-    """The applications in the agent's state directory, excluding `configured_names` from the configuration file."""
+    """The requested and the installed applications, excluding `configured_names` from the configuration file.
 
-    def __init__(self, state_dir: Path, configured_names: Collection[str], updaters: Sequence[str]) -> None:
-        self._state_dir, self._configured_names = state_dir, configured_names
+    Installations outlive the agent's state directory. Even the first report must name them, because the controller
+    protects only the configurations of reported components.
+    """
+
+    def __init__(
+        self,
+        state_dir: Path,
+        configured_names: Collection[str],
+        updaters: Sequence[str],
+        list_installed: Callable[[], Collection[str]] = tuple,
+    ) -> None:
+        self._state_dir, self._configured_names, self._list_installed = state_dir, configured_names, list_installed
         #: The updaters that the node owner allows.
         self.updaters = updaters
         self.names: list[str] = []
+        #: The applications that have a directory on the node.
+        self.installed_names: Collection[str] = ()
         self.reload()
 
     def reload(self) -> None:
-        """Reloads the names from disk. The updater service restores any that the agent has lost."""
-        self.names = [name for name in list_applications(self._state_dir) if name not in self._configured_names]
+        """Reloads the names from disk."""
+        self.installed_names = self._list_installed() if self.updaters else ()
+        self.names = sorted({*list_applications(self._state_dir), *self.installed_names} - {*self._configured_names})
 
     def admit(self, updaters: Mapping[str, str]) -> str:
         """Registers applications, given as a map of name to updater. Returns any rejection reasons as one string."""

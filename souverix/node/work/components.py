@@ -9,7 +9,7 @@ import fcntl
 import json
 import math
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import takewhile
 from pathlib import Path
@@ -70,13 +70,17 @@ class Components:
     """The components from the configuration file, and the added applications. Does nothing if there are none."""
 
     def __init__(
-        self, state_dir: Path, declared: Mapping[str, ComponentSettings], updaters: Sequence[str] = ()
+        self,
+        state_dir: Path,
+        declared: Mapping[str, ComponentSettings],
+        updaters: Sequence[str] = (),
+        list_installed: Callable[[], Collection[str]] = tuple,
     ) -> None:
         self._directory = state_dir / COMPONENTS_DIRECTORY
         #: Stores the start time of each component's last update that was reported as finished.
         self._reported_file = state_dir / "told_updates.json"
         self._configured_names = sorted(declared)
-        self.applications = ApplicationNames(state_dir, declared, updaters)
+        self.applications = ApplicationNames(state_dir, declared, updaters, list_installed)
         #: Whether the node has components or allows applications to be added.
         self.is_enabled = bool(self.names or updaters)
         #: Each component's pending update while its payloads are not available yet.
@@ -392,6 +396,8 @@ class Components:
             record = self._record(name)
             component = state.components.add(name=name, is_application=name not in self._configured_names)
             _fill_component_state(component, record)
+            if component.is_application and record.measured is None:
+                component.is_uninspected_installation = name in self.applications.installed_names
             if record.drain and (drain := _describe_drain(self._read_raw_record(name))):
                 component.drain.CopyFrom(drain)
             if not is_updater_running:

@@ -154,6 +154,7 @@ class Reporter:
         self._seen_origin_s = self._clock_origin_s()
         self.configuration.declared_values.mark_applied(self.components.has_reached)
         state = self._actual_state()
+        self.configuration.declared_values.mark_configured(state)
         fingerprint = compute_fingerprint(state)
         if force or needs_report(fingerprint, self.identity.reported_state(), self.max_report_age_s):
             known_good = extract_known_good_state(state)

@@ -55,6 +55,7 @@ def test_keys_that_are_set_or_removed_are_no_loss(documents: list[dict[str, Any]
     ("fields", "is_held"),
     [
         ({"configuration_was_declared": True}, False),
+        ({"configuration_was_declared_earlier": True}, False),
         ({"is_unmanaged": True}, False),
         ({"applied_spec_digest": compute_spec_digest(app("", {"log": 1})[APP])}, False),
         ({"applied_spec_digest": compute_spec_digest(app("1.0")[APP])}, True),
