@@ -16,6 +16,7 @@ from souverix.node.link.addresses import AddressBook
 from souverix.node.link.joining import enroll_into_directory, load_pinned_roots, recover_in_directory
 from souverix.node.settings import Settings, load_settings
 from souverix.node.storage.state_format import check_state_format
+from souverix.node.storage.statedir import check_stored_owner
 from souverix.settings.addresses import split_addresses
 from souverix.settings.commands import StrictCommand
 from souverix.settings.options import combined, option
@@ -129,6 +130,8 @@ def enroll(
       systemctl enable --now souverix-node
     """
     settings, directory = _load_certificate_settings(config, options)
+    if settings.state_dir and settings.node:
+        check_stored_owner(Path(settings.state_dir), settings.node)
     if tpm or tpm_device:
         secret, token_pins = _read_token(token, token_file) if token or token_file else ("", PinnedRoots())
         fingerprint, pinned_roots = root_fingerprint or ("" if roots else token_pins.fingerprint), None
@@ -186,6 +189,8 @@ def ensure_tpm_certificate(
             f"this host has already joined as {credentials.identity} under a different root CA; pass "
             "--replace to discard that identity"
         )
+    if credentials and settings.state_dir:
+        check_stored_owner(Path(settings.state_dir), credentials.identity.name)
     device = device.absolute() if device else None
     if credentials and credentials.tpm_keys:
         current_device = credentials.tpm_keys.tpm.path

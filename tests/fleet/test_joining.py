@@ -164,8 +164,10 @@ def test_a_clone_that_joins_under_a_new_name_keeps_its_token_until_it_can_start(
     clone.configure({"node": "n2", "state_dir": str(clone.data_dir), "tls": str(clone.data_dir / "tls")})
     token = fleet.root.create_token("--node", "n2")
     join = ("join", token, "--replace", "--config", clone.settings_file, "--state-dir", clone.data_dir)
+    enroll = ("enroll", "--token", token, "--replace", "--config", clone.settings_file)
 
-    assert "belongs to template, not to n2" in run_command(souverix_node, join, code=2).err
+    for command in (enroll, join):
+        assert "belongs to template, not to n2" in run_command(souverix_node, command, code=2).err
 
     shutil.rmtree(clone.data_dir)
     run_command(souverix_node, join)

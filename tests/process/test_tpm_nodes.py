@@ -262,6 +262,24 @@ def test_cloned_disk_cannot_connect_and_is_reported(machine: Machine, new_tpm: N
     assert "info linked" not in copy.log()
 
 
+def test_a_tpm_that_names_another_node_than_the_state_directory_gets_no_certificate(
+    machine: Machine, new_tpm: NewTpm
+) -> None:
+    machine.join_listed(new_tpm())
+    machine.link()
+    machine.agent.stop()
+    clone = machine.copy()
+    (clone.disk / "node.toml").unlink()
+    list_tpm(machine.federation, ZONE, clone.name, tpm := new_tpm())
+
+    assert f"belongs to {machine.name}, not to {clone.name}" in clone.join("--replace", *clone.line(tpm.path), code=2)
+    assert clone.credentials().identity.name == machine.name
+
+    shutil.rmtree(clone.disk)
+    clone.join(*clone.line(tpm.path))
+    clone.link()
+
+
 def test_node_works_during_pending_migration_and_old_clones_are_then_locked_out(
     machine: Machine, new_tpm: NewTpm, ctl: Ctl, token: Path
 ) -> None:

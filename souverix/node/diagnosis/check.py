@@ -17,7 +17,7 @@ from souverix.node.link.certificates import AgentCertificate, load_agent_certifi
 from souverix.node.process import AGENT_KINDS, resolve_node_id
 from souverix.node.scripts.sources import ScriptSources
 from souverix.node.settings import AGENT_REQUIRES, RELAY_REQUIRES, Settings, get_listen_addresses, load_settings
-from souverix.node.storage.statedir import check_owner, open_read_only
+from souverix.node.storage.statedir import check_stored_owner, open_read_only
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY
 from souverix.node.updates.pin_files import find_unsafe_permissions, pins_file_path
 from souverix.node.updates.records import ComponentRecord, read_record
@@ -98,7 +98,7 @@ def check_host(settings: Settings) -> None:
     if problem := explain_unwritable(path):
         raise StateDirUnusable(f"cannot use state directory {path}: {problem}")
     if settings.node:  # Otherwise, the agent runs as the node that owns the directory.
-        check_owner(path, list(_read_agent_keys(path)), settings.node)
+        check_stored_owner(path, settings.node)
     for setting, address in get_listen_addresses(settings).items():
         if problem := explain_unbindable(address):
             raise SettingsInvalid(f"{setting}: cannot listen on {address}: {problem}")

@@ -28,12 +28,13 @@ from souverix.join.listener import (
     verify_issued_certificate,
 )
 from souverix.join.pending_key import TPM_KEYS_FILE
-from souverix.node.errors import SettingsInvalid
+from souverix.node.errors import SettingsInvalid, StateDirUnusable
 from souverix.node.link.addresses import AddressBook
 from souverix.node.link.joining import PendingApproval, Sign, call_own_controller
 from souverix.node.link.signing import KEY_LOSS_ERRORS
 from souverix.node.settings import Settings
 from souverix.node.storage.identity import read_agent_key
+from souverix.node.storage.statedir import check_stored_owner
 from souverix.tpm.device import Tpm, get_shared_tpm
 from souverix.tpm.errors import TpmError
 from souverix.tpm.keys import NodeKeys
@@ -228,7 +229,9 @@ async def enroll_by_tpm(
         await retry_until_available(deadline_s, lock)
         try:
             new_credentials = await _wait_for_approval(enrollment, deadline_s)
-        except JoinRejected:
+            if settings.state_dir:  # Without a node ID in the settings, only the certificate names the node.
+                check_stored_owner(Path(settings.state_dir), new_credentials.identity.name)
+        except JoinRejected, StateDirUnusable:
             enrollment.pending_file.unlink(missing_ok=True)  # Stop the agent from retrying.
             raise
         if old_credentials:

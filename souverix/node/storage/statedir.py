@@ -20,7 +20,7 @@ import os
 import shutil
 import sqlite3
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 from souverix.files import make_private_directory
@@ -271,7 +271,7 @@ class StateDir:
 
     def nodes(self) -> list[str]:
         """Returns the IDs of the nodes stored in this directory."""
-        return [row["node"] for row in self.database.rows("SELECT node FROM node ORDER BY node")]
+        return _list_nodes(self.database)
 
     def require_owner(self, node: str) -> None:
         """Raises StateDirUnusable if the directory belongs to another node."""
@@ -300,6 +300,17 @@ def check_owner(path: Path, stored_nodes: list[str], node: str) -> None:
             f"{', '.join(stored_nodes[:3])}{'…' if len(stored_nodes) > 3 else ''}, not to {node}; each node needs "
             "its own --state-dir. On a cloned machine, stop the agent and delete the directory before you join"
         )
+
+
+def check_stored_owner(path: Path, node: str) -> None:
+    """Like `check_owner`, for a directory that need not exist, and that an agent may be using."""
+    if (path / "agent.db").exists():
+        with closing(open_read_only(path)) as database:
+            check_owner(path, _list_nodes(database), node)
+
+
+def _list_nodes(database: Database) -> list[str]:
+    return [row["node"] for row in database.rows("SELECT node FROM node ORDER BY node")]
 
 
 async def open_when_writable[T](open_function: Callable[[], T], stop: asyncio.Event) -> T | None:
