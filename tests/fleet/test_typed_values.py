@@ -3,11 +3,12 @@
 from pathlib import Path
 from typing import Any
 
+import grpc
 import pytest
 
 from controller.rpc.admission import value_checks
 from souverix.cli.exit_codes import ExitCode
-from souverix.v1 import command_pb2, node_pb2
+from souverix.v1 import command_pb2, node_pb2, policy_pb2
 from tests.fleet.console import console_page
 from tests.fleet.fleet import Fleet
 from tests.fleet.sites import Sites
@@ -115,3 +116,28 @@ def test_a_stored_value_of_one_node_does_not_hide_an_invalid_value_of_the_next(
     file.write_text("node: {name: n1, spec: {tags: ['radio,lab', new]}}\n---\nnode: {name: n2, spec: {tags: ['a,b']}}")
 
     assert "node n2 is invalid" in fleet.root.ctl("diff -f", file, code=ExitCode.USAGE).err
+
+
+def test_a_preview_rejects_the_values_that_its_write_would(fleet: Fleet) -> None:
+    api, name = fleet.root.api, "domains/global/policies/p"
+    fleet.root.ctl("create node n1")
+    with pytest.MonkeyPatch.context() as patch:
+        as_first_release(patch)
+        fleet.root.ctl("create policy global/p --node-tag radio,lab --version sip=1 --yes")
+
+    def preview_policy(spec: Any) -> None:
+        api.PreviewPolicy(policy_pb2.PreviewPolicyRequest(name=name, spec=spec))
+
+    def preview_after(spec: Any) -> None:
+        edits = [{"name": name, "spec": spec}]
+        api.PreviewPolicy(policy_pb2.PreviewPolicyRequest(name=f"{name}2", spec={}, preceding=edits))
+
+    def preview_node(spec: Any) -> None:
+        api.PreviewNode(policy_pb2.PreviewNodeRequest(name="nodes/n1", policies=[{"name": name, "spec": spec}]))
+
+    for preview in (preview_policy, preview_after, preview_node):
+        preview({"tags": ["radio,lab"], "components": {"sip": {"target_version": "2"}}})
+        with pytest.raises(grpc.RpcError, match=r"spec.components.sip.target_version is invalid: '>=2' is not a valid"):
+            preview({"tags": ["radio,lab"], "components": {"sip": {"target_version": ">=2"}}})
+    with pytest.raises(grpc.RpcError, match=r"spec.tags.0. is invalid"):
+        api.PreviewNode(policy_pb2.PreviewNodeRequest(name="nodes/n1", spec={"tags": ["radio,lab"]}))

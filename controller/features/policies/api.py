@@ -60,6 +60,7 @@ from controller.readmodel.filter import compile_filter
 from controller.readmodel.snapshot import ALL_ROWS
 from controller.replica.node_rules import get_current_freshness, require_node
 from controller.replica.replica import Replica
+from controller.rpc.admission.value_checks import check_previewed_values
 from controller.rpc.inheritance import is_inherited, remove_filters
 from controller.rpc.paging import paginate
 from controller.rpc.request_fields import check_enums, check_selections
@@ -68,6 +69,7 @@ from controller.rpc.scopes import DomainScope, find_roots
 from controller.rpc.watches import build_token_expired_error, to_watch_response
 from controller.scheduling.sliced_scan import iter_in_slices
 from federation.errors import InvalidField, NotFound
+from federation.events import aspects
 from federation.events.identifiers import Key
 from souverix.v1 import advice_pb2, policy_pb2
 
@@ -284,6 +286,10 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         artifacts = select_artifacts(state, domain, request.artifacts)
         owners = {domain, *preceding.domains, *(owner for owner, _ in artifacts)}
         access = self.authorize_plan(method_for_request(request), caller, owners)
+        self._check_values(request.name, request.spec)
+        for preceding_edit in request.preceding:
+            if self.kind.parse_name(preceding_edit.name)[0] in owners:
+                self._check_values(preceding_edit.name, preceding_edit.spec)
         supply_view = await assume_artifacts(state, self._get_verifier(), artifacts) if artifacts else state
         edit = PolicyAtRevision(domain, subject.partition("/")[2], request.spec) if request.HasField("spec") else None
         inputs = PlanInputs(state, supply_view)
@@ -445,7 +451,15 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
                 ),
             ):
                 authorizer.require(Role.VIEWER, method_for_request(request), caller, revealed_policy.domain)
+        for assumed_policy in hypothetical_policies:
+            self._check_values(assumed_policy.name, assumed_policy.spec)
+        check_previewed_values(state, Key(domain, request.name, aspects.NODE_SPEC), request.spec)
+        check_previewed_values(state, Key(domain, request.name, aspects.DESIRED_STATE), request.desired_state)
         return reply
+
+    def _check_values(self, name: str, spec: policy_pb2.PolicySpec) -> None:
+        """Applies a write's value rules. The result depends on the stored policy, so authorize the caller first."""
+        check_previewed_values(self._state, Key(*self.kind.parse_name(name), aspects.POLICY), spec)
 
 
 def _advise(

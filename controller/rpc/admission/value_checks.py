@@ -5,13 +5,15 @@ block other edits, a rollback or a conflict resolution. A value is therefore rej
 and the record does not have it yet.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
+from controller.fleet.state_view import StateView, exists
 from controller.readmodel.filter_checks import check_filter_values
 from controller.rpc.admission.change import RecordChange
 from federation.errors import InvalidField, InvalidWrite
 from federation.events.aspects import DESIRED_STATE, JOIN_TOKEN
+from federation.events.identifiers import Key
 from souverix.typed_values import LABEL_KEY, LABEL_VALUE, TAG, VERSION
 
 
@@ -27,10 +29,22 @@ def check_new_values(change: RecordChange) -> None:
     if change.new is None or not (invalid_values := dict(_iter_invalid_values(change.new))):
         return
     requested = _find_requested_values(change)
-    stored = {} if change.old is None else dict(_iter_invalid_values(change.old))
+    supplied_values = {value: path for value, path in invalid_values.items() if value in requested}
+    _reject_unless_stored(supplied_values, change.old, change.key.aspect)
+
+
+def check_previewed_values(state_view: StateView, key: Key, value: Any) -> None:
+    """Raises the error that `check_new_values` would raise for a request that sets a record to `value`."""
+    if invalid_values := dict(_iter_invalid_values(value)):
+        stored = state_view.winner(key) if exists(state_view, key.domain, key.subject) else None
+        _reject_unless_stored(invalid_values, stored and stored.body(), key.aspect)
+
+
+def _reject_unless_stored(invalid_values: Mapping[_InvalidValue, str], stored_record: Any, aspect: str) -> None:
+    stored = {} if stored_record is None else dict(_iter_invalid_values(stored_record))
     for value, path in invalid_values.items():
-        if value in requested and value not in stored:
-            raise InvalidField(_PREFIXES.get(change.key.aspect, "spec.") + path, f"is invalid: {value.problem}")
+        if value not in stored:
+            raise InvalidField(_PREFIXES.get(aspect, "spec.") + path, f"is invalid: {value.problem}")
 
 
 def _find_requested_values(change: RecordChange) -> set[_InvalidValue]:
