@@ -8,7 +8,7 @@ signed commits, and cannot hide anything from the caller.
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, cast
 
-from federation.events.aspects import AUTHORITY
+from federation.events.aspects import AUTHORITY, DESIRED_STATE
 from federation.events.codec import Write
 from federation.events.identifiers import Key, StreamId
 from federation.events.merge import Siblings, merge
@@ -33,6 +33,8 @@ class DryRunState(FederationState):
         self.domains_of_subject = self.table.domains_of_subject
         self.authority = base.authority.select(lambda domain: includes(domain, "domains"))
         self._last_sequences: dict[StreamId, int] = {}
+        #: The domain and subject of each node with an assumed override, which no index of committed nodes shows.
+        self.overridden_nodes: list[tuple[str, str]] = []
 
     def assume(self, events: Sequence[tuple[StreamId, Write]]) -> None:
         """Adds the events of a proposal on this state, as if it had been committed."""
@@ -43,6 +45,8 @@ class DryRunState(FederationState):
             self._last_sequences[stream] = write.sequence
             if write.aspect == AUTHORITY:
                 self.authority.put(write.body())
+            elif write.aspect == DESIRED_STATE:
+                self.overridden_nodes.append((stream.domain, write.subject))
         # A new offset makes readers check every cached policy history again, and none depends on a node.
         if not all(write.subject.startswith("nodes/") for _, write in events):
             self.next_offset += 1

@@ -106,6 +106,40 @@ def test_diff_fails_if_one_resource_makes_the_controller_refuse_another(fleet: F
     assert "1 change applied" in fleet.root.ctl("apply --yes -f", file, code=ExitCode.FAILED).err
 
 
+def test_diff_refuses_to_prune_an_artifact_that_an_override_starts_to_use(fleet: Fleet) -> None:
+    ctl, artifact = fleet.root.ctl, f"artifact: {{name: global/sip, spec: {{{RELEASE}, digest: '{DIGEST}'}}}}"
+    ctl("apply --yes -f", write(fleet, "owner: voice", artifact, "node: {name: n1}"))
+    file = write(fleet, "owner: voice", "node: {name: n1, desiredState: {components: {sip: {targetVersion: '2.0'}}}}")
+
+    for command in ("diff", "apply --yes"):
+        assert "nodes/n1 has desired version 2.0" in ctl(command, "--prune", "-f", file, code=ExitCode.FAILED).out
+
+
+def binding(name: str, member: str) -> str:
+    return f"binding: {{name: {name}, spec: {{role: ROLE_DOMAIN_ADMIN, members: ['user:{member}']}}}}"
+
+
+def test_the_callers_own_role_bindings_are_pruned_last(fleet: Fleet) -> None:
+    ctl, user = fleet.root.ctl, fleet.add_user("ci")
+    bindings = (binding("site/ci", "ci"), binding("global/ci", "ci"), binding("global/bob", "bob"))
+    ctl("apply --yes -f", write(fleet, "owner: voice", SITE, policy("{a: 1}"), *bindings))
+    file = write(fleet, "owner: voice", "node: {name: n1}")
+
+    assert "cannot apply" not in ctl("diff --prune -f", file, user=user, code=ExitCode.DIFFERENT).err
+    assert "6 changes applied" in ctl("apply --yes --prune -f", file, user=user).err
+
+
+def test_diff_names_the_changes_that_follow_the_loss_of_the_callers_role(fleet: Fleet) -> None:
+    ctl, user = fleet.root.ctl, fleet.add_user("ci")
+    ctl("apply --yes -f", write(fleet, "owner: voice", "node: {name: n1}", binding("global/admins", "ci")))
+    file = write(fleet, "owner: voice", binding("global/admins", "bob"), binding("global/noc", "eve"))
+
+    plan = ctl("diff --prune -f", file, user=user, code=ExitCode.DIFFERENT)
+
+    assert "you cannot apply 1 of 3 changes here, such as node n1" in plan.err
+    assert "2 changes applied" in ctl("apply --yes --prune -f", file, user=user, code=ExitCode.FAILED).err
+
+
 def test_files_with_equivalent_values_converge(fleet: Fleet) -> None:
     ctl = fleet.root.ctl
     file = write(

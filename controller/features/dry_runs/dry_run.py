@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
+from controller.auth.authorizer import Authorizer
 from controller.auth.caller import Caller
 from controller.auth.methods import METHODS, method_for_request
 from controller.auth.roles import Role
@@ -24,7 +25,7 @@ from controller.features.policies.api import PolicyMethods
 from controller.features.policies.sequences import EditSequence
 from controller.features.supply.verifier import ArtifactVerifier
 from controller.fleet.named_fields import is_update
-from controller.fleet.state_view import exists
+from controller.fleet.state_view import exists, get_resource_name
 from controller.replica.dry_run import DryRunReplica
 from controller.replica.replica import Replica
 from controller.rpc.calls import validate_request
@@ -93,6 +94,12 @@ class DryRun:
         self._state = state = DryRunState(replica.state, _build_subject_filter(replica, caller))
         self._as_caller = DryRunReplica(replica, state, is_unrestricted=False)
         self._unrestricted = DryRunReplica(replica, state, is_unrestricted=True)
+        authorizer = self._as_caller.authorizer
+        self._own_bindings = {
+            grant.binding for grant in authorizer.grants().for_principal(authorizer.resolve_principal(caller))
+        }
+        #: The roles that remain after the last write of one of `_own_bindings`. A write needs its role here too.
+        self._remaining_roles: Authorizer | None = None
         self._root = find_root_domain(state, replica.identity.domain)
         self._policy_edits = EditSequence(host.get(PolicyMethods), replica.state, state, caller)
 
@@ -105,6 +112,8 @@ class DryRun:
         except (FederationError, ServiceError) as error:
             outcome.error.CopyFrom(to_item_status(error))
             return outcome, []
+        if any(get_resource_name(stream.domain, event.subject) in self._own_bindings for stream, event in events):
+            self._remaining_roles = DryRunReplica(self._host.replica, self._state, is_unrestricted=False).authorizer
         if is_update(request):
             _add_stored_spec(request, events, outcome)
         if isinstance(request, _POLICY_REQUESTS):
@@ -116,6 +125,8 @@ class DryRun:
         """Returns a write's events, or none if it sets the outcome's error. Raises the errors of an invalid request."""
         try:
             try:
+                if self._remaining_roles is not None:
+                    self._remaining_roles.authorize(method_for_request(request), request, self._caller)
                 return await self._call_handler(self._as_caller, request, self._caller)
             except _DENIALS as denial:
                 outcome.denial.CopyFrom(to_item_status(denial))

@@ -1,6 +1,6 @@
 """Finds references to a release, so that artifacts and payloads are not deleted while in use."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from functools import cache, partial
 from itertools import chain
 from typing import Any
@@ -8,6 +8,7 @@ from typing import Any
 from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.desired.effective import StateDeclaration
 from controller.fleet.revisions.history import histories_in
+from controller.fleet.state_view import exists
 from controller.fleet.supply.platforms import get_required_payloads, release_contents
 from controller.fleet.supply.release_index import ReleaseIndex, VersionClaim, matches_version
 from controller.fleet.twin.domain import get_live_subtree
@@ -18,6 +19,7 @@ from controller.readmodel.node_samples import sample_nodes
 from controller.readmodel.row_groups import Rows, split_rows
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, NODE_ASSIGNMENT, POLICY_REVISION
 from federation.events.identifiers import Key
+from federation.state.dry_run import DryRunState
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
 
@@ -76,7 +78,8 @@ def _uses_in_nodes(
         return any(encoded_id in assignment for encoded_id in encoded_ids)
 
     select_rows = partial(_select_rows, release, names_revision)
-    for domain, subject in sample_nodes(state, nodes, domains, select_rows, include_observed=True):
+    samples = sample_nodes(state, nodes, domains, select_rows, include_observed=True)
+    for domain, subject in chain(samples, _iter_assumed_overrides(state, set(domains))):
         actual = ACTUAL_STATE.read(state_view, domain, subject)
         if actual and any(
             matches_version(release, component.version, component.name) for component in actual.components
@@ -91,6 +94,13 @@ def _uses_in_nodes(
             for name, version in get_assignments(domain).read_node(subject).releases()
         ):
             yield f"{subject} has version {release.version} in its current or previous assignment"
+
+
+def _iter_assumed_overrides(state: FederationState, domains: Container[str]) -> Iterator[tuple[str, str]]:
+    """Yields the nodes whose override a dry run has written. It may have deleted them since."""
+    for domain, subject in state.overridden_nodes if isinstance(state, DryRunState) else ():
+        if domain in domains and exists(state, domain, subject):
+            yield domain, subject
 
 
 def _select_rows(

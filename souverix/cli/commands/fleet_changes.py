@@ -25,6 +25,7 @@ from souverix.cli.commands.federation.domains import DOMAINS
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.commands.fleet.policies import POLICIES
 from souverix.cli.commands.node_batches import is_absent_from_domain, prefetch_nodes
+from souverix.cli.commands.trust.access import BINDINGS
 from souverix.cli.confirmation import Subtree, any_of
 from souverix.cli.documents import BadField, Location
 from souverix.cli.errors import ManualChangeKept
@@ -44,7 +45,10 @@ from souverix.manual_changes import (
     paths_overlap,
 )
 from souverix.trust.secret_values import PREFIX
-from souverix.v1 import apply_pb2, domain_pb2, policy_pb2, rollout_pb2
+from souverix.v1 import access_pb2, apply_pb2, domain_pb2, options_pb2, policy_pb2, rollout_pb2
+
+#: The roles that may change role bindings, ranked by how many.
+_ADMIN_RANKS = {options_pb2.ROLE_DOMAIN_ADMIN: 1, options_pb2.ROLE_FLEET_ADMIN: 2}
 
 
 @dataclass(frozen=True)
@@ -308,6 +312,7 @@ def plan_changes(
     changes = _mark_new_limited_children(changes)
     if prune:
         changes += _plan_prunes(session, owner, declarations)
+    changes = _postpone_own_bindings(session, changes)
     return Plan(changes if take_over else list(map(_protect_manual_changes, changes)), recordings, conflicts)
 
 
@@ -323,6 +328,31 @@ def _mark_new_limited_children(changes: Sequence[ResourceChange]) -> list[Resour
         return replace(change, new_limited_children=limited_children & new_children[change.name])
 
     return [mark(change) if change.kind is DOMAINS else change for change in changes]
+
+
+def _postpone_own_bindings(session: Session, changes: Sequence[ResourceChange]) -> list[ResourceChange]:
+    """Reorders changes so that the caller keeps its roles for as long as possible. Raises ApiError.
+
+    An edit of one of the caller's role bindings follows the other writes, and a deletion follows the other deletions,
+    unless the binding would disappear with its domain. The binding that grants the most comes last.
+    """
+    if not any(change.kind is BINDINGS and change.before for change in changes[:-1]):
+        return list(changes)
+    own_bindings = {grant.binding for grant in session.connection.call(access_pb2.WhoAmIRequest()).grants}
+    pruned_names = {change.name for change in changes if change.action == "delete"}
+    postponed = {
+        change.name: change.before
+        for change in changes
+        if change.name in own_bindings and change.before and f"domains/{change.before.domain}" not in pruned_names
+    }
+    depths = fetch_domain_depths(session) if len(postponed) > 1 else {}
+
+    def rank(change: ResourceChange) -> tuple[int, ...]:
+        if (binding := postponed.get(change.name)) is None:
+            return (change.action == "delete",)
+        return change.action == "delete", -depths.get(binding.domain, 0), _ADMIN_RANKS.get(binding.spec.role, 0)
+
+    return sorted(changes, key=rank)
 
 
 def _protect_manual_changes(change: ResourceChange) -> ResourceChange:
