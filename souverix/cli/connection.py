@@ -14,6 +14,8 @@ from souverix.client.contexts import resolve_context
 
 # How long to retry while no replica responds. Kept short because a user is waiting.
 RETRY_FOR_S = 2.0
+# How long to retry a write while a standby responds. A failover takes one lease period, which is 5 seconds by default.
+LEADER_WAIT_S = 30.0
 
 
 def client_context(settings: ChainMap[str, Any]) -> Context:
@@ -58,6 +60,8 @@ class Connection(Client):
         self._output = output
         self.data_age = DataAgeReporter(self, output)
         self._calls.on_stale = self.data_age.report_staleness
+        if 0 < context.retry_for_s == RETRY_FOR_S:  # Any other period was chosen by the user or the console.
+            self._calls.leader_wait_s = LEADER_WAIT_S
 
     def fetch_all[Result](self, request: Unary[Result], limit: int = 0) -> Result:
         """See `Client.fetch_all`."""

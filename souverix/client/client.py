@@ -21,7 +21,7 @@ from grpc import StatusCode
 from souverix.client.commands import AsyncCommand, Parameters, ScriptOptions, build_script_request
 from souverix.client.connections import Connections
 from souverix.client.contexts import Context
-from souverix.client.errors import ApiError, BadInput, ClientError
+from souverix.client.errors import NOT_LEADER, ApiError, BadInput, ClientError
 from souverix.client.reasons import audit_reason
 from souverix.client.renewal import Renewer
 from souverix.client.staleness import Staleness, record_staleness
@@ -106,6 +106,9 @@ class AsyncClient:
         self.has_seen_unknown_fields = False
         #: Receives the age and cause of replies that may be stale. By default, it passes a message to `note`.
         self.on_stale: Callable[[Staleness], None] = lambda staleness: self._note(staleness.describe())
+        #: Extends `context.retry_for_s` for a write that has reached a standby. It is reset to 0 when no leader appears
+        #: in that time, so that a series of writes does not repeat the wait.
+        self.leader_wait_s = 0.0
         self._reported_causes: set[tuple[str, str]] = set()
         self._lagging_addresses: set[str] = set()
         self._note: Callable[[str], None] = note or _LOG.info
@@ -313,6 +316,7 @@ class AsyncClient:
         request_id = getattr(request, "request_id", "")
         deadline_s = time.monotonic() + (math.inf if limit_s is None else limit_s)
         first_failure_s, failed_rounds, timed_out = math.inf, 0, False
+        has_found_standby = is_waiting_for_leader = False
         ambiguous_error: ApiError | None = None
         failed_route: tuple[Route, str] | None = None
         while True:
@@ -341,6 +345,7 @@ class AsyncClient:
                 if is_timeout and not is_unary:
                     break
                 failed_route = (connection.route, last_error.reason or last_error.code.name)
+                has_found_standby |= last_error.reason == NOT_LEADER
                 leader_address = last_error.metadata.get("leader_address", "")
                 has_other_route = self._connections.abandon(connection, leader_address)
                 # Retry a timed-out write once. If it was applied, the controller returns the original result.
@@ -352,7 +357,18 @@ class AsyncClient:
             first_failure_s = min(first_failure_s, start_s if is_connect_timeout else time.monotonic())
             if not has_other_route:
                 failed_rounds += 1
-                if not await self._back_off(last_error, failed_rounds, first_failure_s, deadline_s):
+                retry_end_s = first_failure_s + self._get_retry_period_s(last_error)
+                if await self._back_off(last_error, failed_rounds, min(retry_end_s, deadline_s)):
+                    continue
+                # A standby takes over only when the failed leader's lease has expired.
+                if not (has_found_standby and self.leader_wait_s and _is_write(first_request)):
+                    break
+                if not is_waiting_for_leader:
+                    is_waiting_for_leader = True
+                    self._note(f"only standby replicas respond; waiting up to {self.leader_wait_s:g}s for a leader")
+                wait_end_s = first_failure_s + self.leader_wait_s
+                if not await self._back_off(last_error, failed_rounds, min(wait_end_s, deadline_s)):
+                    self.leader_wait_s = 0.0
                     break
         if unreachable_error is not None and not unreachable_error.timed_out:
             advice = await self._connections.diagnose_failure(unreachable_error, time.monotonic() - start_s)
@@ -451,14 +467,17 @@ class AsyncClient:
             return False
         return True
 
-    async def _back_off(self, error: ApiError, failed_rounds: int, first_failure_s: float, deadline_s: float) -> bool:
+    def _get_retry_period_s(self, error: ApiError) -> float:
+        retry_for_s = self.context.retry_for_s
+        return (
+            retry_for_s + RETRY_FOR_HANDSHAKES * self.handshake_s if retry_for_s and not error.reason else retry_for_s
+        )
+
+    async def _back_off(self, error: ApiError, failed_rounds: int, deadline_s: float) -> bool:
         """Sleeps after all routes have failed. Returns False, without sleeping, if there is no time left to retry."""
         backoff_s = min(INITIAL_BACKOFF_S * 2 ** min(failed_rounds - 1, 8), MAX_BACKOFF_S)
         backoff_s = max(backoff_s, min(error.retry_after_s or 0.0, MAX_RETRY_AFTER_S))
-        retry_for_s = self.context.retry_for_s
-        if retry_for_s and not error.reason:
-            retry_for_s += RETRY_FOR_HANDSHAKES * self.handshake_s
-        if time.monotonic() + backoff_s > min(first_failure_s + retry_for_s, deadline_s):
+        if time.monotonic() + backoff_s > deadline_s:
             return False
         await maybe_await(self._sleep(backoff_s))
         return True

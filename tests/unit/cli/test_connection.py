@@ -11,7 +11,7 @@ from souverix.cli.exit_codes import ExitCode
 from souverix.trust.channels import ListenerTls
 from souverix.trust.files import ReloadedCredentials
 from souverix.trust.identity import Kind
-from souverix.v1 import controller_pb2, node_pb2, policy_pb2
+from souverix.v1 import controller_pb2, domain_pb2, node_pb2, policy_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
 from tests.support.builders.certificates import CertificateTree
 from tests.unit.cli.conftest import Serve
@@ -50,6 +50,31 @@ async def test_next_address_is_tried_when_the_replica_is_not_the_leader(serve: S
     assert "NOT_LEADER" in result.err
     first, second = standby.calls[0].request, leader.calls[0].request
     assert first == second
+
+
+async def test_a_write_outlasts_the_retry_period_while_a_standby_waits_for_the_lease(
+    serve: Serve, controller: ScriptedController, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("souverix.cli.connection.RETRY_FOR_S", 0.001)
+    hint = {"leader_address": UNUSED_ADDRESS}
+    standby = ErrorReply(grpc.StatusCode.UNAVAILABLE, "a standby", reason="NOT_LEADER", metadata=hint)
+    controller.on(policy_pb2.CreatePolicyRequest, standby, standby, CREATED)
+    result = await ctl("--server", f"{UNUSED_ADDRESS},{await serve(controller)}", *CREATE)
+    assert result.exit_code == ExitCode.OK
+    assert result.err.count("for a leader") == 1
+
+
+async def test_a_series_of_writes_waits_for_a_leader_only_once(
+    serve: Serve, controller: ScriptedController, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("souverix.cli.connection.RETRY_FOR_S", 0.001)
+    monkeypatch.setattr("souverix.cli.connection.LEADER_WAIT_S", 0.002)
+    controller.on(domain_pb2.GetDomainRequest, ErrorReply(grpc.StatusCode.NOT_FOUND))
+    controller.on(domain_pb2.CreateDomainRequest, ErrorReply(grpc.StatusCode.UNAVAILABLE, reason="NOT_LEADER"))
+    (file := tmp_path / "fleet.yaml").write_text("domain: {name: a}\n---\ndomain: {name: b}")
+    result = await ctl("apply", "--yes", "-f", str(file), "--server", await serve(controller))
+    assert "2 of 2 changes could not be applied" in result.err
+    assert result.err.count("for a leader") == 1
 
 
 async def test_retries_of_an_unknown_outcome_share_one_request_id(serve: Serve, controller: ScriptedController) -> None:
