@@ -291,3 +291,34 @@ def test_a_wait_at_the_root_follows_the_policy_of_a_zone(sites: Sites) -> None:
     sites.ctl(WAIT.replace("global", "zone"))
 
     assert node.version == "2.0"
+
+
+def test_a_blocked_node_that_joins_after_the_completion_blocks_the_rollout(sites: Sites) -> None:
+    zone, admin = sites.fleet.add_controller("zone"), sites.fleet.root.admin
+    sites.ctl("create policy global/sip --config sip:port=2 --max-unavailable 1 --soak-time 3s --yes")
+    sites.ctl(WAIT)
+    sites.wait(60)
+
+    sites.add_node("n1", zone, configuration={"keep": "me"})
+    sites.wait(40)
+
+    assert "a safety check blocks sip on 1 node" in sites.ctl(WAIT, code=ExitCode.STOPPED).err
+    zone.ctl(WAIT, user=admin, code=ExitCode.STOPPED)
+    sites.ctl(WAIT.replace("global/sip", "zone/global.sip"), code=ExitCode.STOPPED)
+    assert "SAFE" not in sites.ctl("rollout status global/sip").out
+    assert "BLOCKED" in sites.ctl("get rollouts").out
+
+
+def test_a_node_that_is_created_after_the_completion_must_report_too(sites: Sites) -> None:
+    zone = sites.fleet.add_controller("zone")
+    sites.add_node("n1", zone)
+    sites.push("2.0", ONE)
+    sites.ctl(WAIT)
+
+    sites.ctl("create node never --domain zone")
+    sites.wait(5)
+
+    assert sites.get_state() == "TAIL"
+    assert "TAIL" in zone.ctl("get rollout global/sip", user=sites.fleet.root.admin).out
+    sites.ctl("delete node never")
+    sites.ctl(WAIT)

@@ -4,16 +4,13 @@ import asyncio
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from typing import Final
 
-import numpy as np
-
 from controller.auth.caller import Caller
 from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
 from controller.auth.scope import find_root_domain
 from controller.features.rollouts.access import find_own_site, has_nodes, resolve_domain_rollout
-from controller.features.rollouts.completion import awaits_reports, confirm_completion
+from controller.features.rollouts.completion import confirm_completion, count_current_nodes
 from controller.features.rollouts.counts import UNFINISHED, count_nodes
-from controller.features.rollouts.nodes import RolloutNodes
 from controller.features.rollouts.rollout import owner_rollout_for_key, read_rollout
 from controller.features.rollouts.status import build_rollout_status, parse_domain_rollout_name
 from controller.fleet.revisions.history import HISTORY_COLLECTIONS
@@ -27,7 +24,6 @@ from controller.fleet.rollouts.domain_rollouts import (
 from controller.fleet.rollouts.exceptions import EXCEPTIONS
 from controller.fleet.state_view import exists
 from controller.fleet.twin.freshness import Freshness
-from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.missed_writes import MissedWrites
@@ -35,8 +31,7 @@ from controller.rpc.paging import paginate
 from controller.rpc.scopes import DomainScope, find_roots
 from controller.rpc.services import ServicePart
 from controller.rpc.watches import SharedInputs, Watch, to_watch_response
-from controller.scheduling.steady_clock import wall_clock_ms
-from federation.errors import InvalidWrite, NotFound
+from federation.errors import NotFound
 from federation.events.aspects import DOMAIN_SPEC
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
@@ -82,7 +77,7 @@ class RolloutMethods(ServicePart):
         for domain_rollout in domain_rollouts:
             status = _get_status_with_freshness(state, domain_rollout, freshness)
             if status is not None and _is_listed(state, domain_rollout, status):
-                if awaits_reports(status) and not has_caught_up:
+                if status.complete and not has_caught_up:
                     await self._replica.nodes.catch_up()
                     has_caught_up = True
                 confirm_completion(self._replica, domain_rollout, status)
@@ -142,17 +137,11 @@ async def require_rollout_status(replica: Replica, domain_rollout: DomainRollout
 
 def _recount(replica: Replica, domain_rollout: DomainRollout, status: rollout_pb2.Rollout) -> None:
     """Refreshes a completed rollout's node counts, because its record is not updated when nodes join or leave."""
-    state, columns = replica.state, replica.nodes.columns
+    state = replica.state
     rollout = read_rollout(state, domain_rollout)
     if rollout is None or rollout.target != status.target_revision:
         return
-    try:
-        nodes = RolloutNodes(state, rollout)
-    except InvalidWrite:  # The filter was written by a newer version of Souverix.
-        return
-    domains = list_connected_subtree(state.authority, domain_rollout.domain)
-    rows = np.flatnonzero(columns.in_domains(set(domains)))
-    waves = nodes.classify(Snapshot(columns, wall_clock_ms(), {}), rows).counts(nodes.wave_count)
+    waves = count_current_nodes(replica, rollout, set(list_connected_subtree(state.authority, domain_rollout.domain)))
     # The rollout record can be replicated before the nodes' final steps. In that case, keep the recorded counts.
     if len(waves) == len(status.waves) and not count_nodes(waves, *UNFINISHED):
         for recorded_wave, counts in zip(status.waves, waves, strict=True):

@@ -11,6 +11,9 @@ withdrawal is blocked. In all these cases, `status.py` leaves the rollout in TAI
     a component that all selected nodes ignore                  BLOCKED
     none of these                                               COMPLETED
 
+A completed rollout's records are not updated when nodes join or leave, so its nodes are counted again, and the table
+also applies if the new counts include a blocked or unapplied node.
+
 The result is never stored, so it also covers the nodes of controllers that run an older release.
 """
 
@@ -20,7 +23,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from controller.features.rollouts.counts import count_nodes
+from controller.features.rollouts.counts import UNCONFIRMED, Counts, count_nodes
+from controller.features.rollouts.nodes import RolloutNodes
 from controller.features.rollouts.rollout import Rollout, read_rollout, read_rollout_record
 from controller.features.rollouts.waves import Rows
 from controller.fleet.assignment.record import Assignment, find_step
@@ -32,6 +36,7 @@ from controller.readmodel.columns import NodeColumns
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
+from federation.errors import InvalidWrite
 from federation.rules.authority import AuthorityTable
 from federation.state.state import FederationState
 from souverix.formatting import format_count
@@ -47,17 +52,24 @@ class Completion(NamedTuple):
     reason: str = ""
 
 
-def awaits_reports(status: rollout_pb2.Rollout) -> bool:
-    """Returns whether only the nodes' reports can tell whether a rollout has completed."""
-    return status.complete and status.state == ROLLOUT_STATE_TAIL
-
-
 def confirm_completion(replica: Replica, domain_rollout: DomainRollout, status: rollout_pb2.Rollout) -> None:
-    """Sets the state and reason of a rollout that awaits reports. The node index should have caught up."""
-    if not awaits_reports(status):
+    """Sets the state and reason of a policy's fully assigned rollout. The node index should have caught up."""
+    if (
+        domain_rollout.is_job
+        or not status.complete
+        or status.state not in (ROLLOUT_STATE_TAIL, ROLLOUT_STATE_COMPLETED)
+    ):
         return
-    own_domain = replica.config.controller.domain
-    if replica.state.authority.is_within(domain_rollout.domain, own_domain):
+    tree, own_domain = replica.state.authority, replica.config.controller.domain
+    has_all_reports = tree.is_within(domain_rollout.domain, own_domain)
+    if status.state == ROLLOUT_STATE_COMPLETED:
+        # One subtree's reports cannot confirm a completion, but can refute it.
+        known_part = domain_rollout if has_all_reports else domain_rollout._replace(domain=own_domain)
+        if tree.is_within(known_part.domain, domain_rollout.domain) and _may_have_unconfirmed_nodes(
+            replica, known_part
+        ):
+            status.state, status.reason = assess_reports(replica, known_part)
+    elif has_all_reports:
         status.state, status.reason = assess_reports(replica, domain_rollout)
     elif blocked_count := count_nodes(status.waves, "blocked"):
         status.state = ROLLOUT_STATE_BLOCKED
@@ -67,6 +79,26 @@ def confirm_completion(replica: Replica, domain_rollout: DomainRollout, status: 
             f"this controller has the reports of {own_domain} only; ask the controller of {domain_rollout.domain}, or "
             f"check the rollout {own_domain}/{domain_rollout.owner}.{domain_rollout.id}"
         )
+
+
+def count_current_nodes(replica: Replica, rollout: Rollout, domains: set[str]) -> list[Counts]:
+    """Counts the nodes of `domains` by wave. Returns no counts if a filter was written by a newer release."""
+    try:
+        nodes = RolloutNodes(replica.state, rollout)
+    except InvalidWrite:
+        return []
+    columns = replica.nodes.columns
+    rows = np.flatnonzero(columns.in_domains(domains))
+    return nodes.classify(Snapshot(columns, wall_clock_ms(), {}), rows).counts(nodes.wave_count)
+
+
+def _may_have_unconfirmed_nodes(replica: Replica, domain_rollout: DomainRollout) -> bool:
+    if replica.nodes.has_stale_rows():
+        return True
+    if (rollout := read_rollout(replica.state, domain_rollout)) is None:
+        return False
+    waves = count_current_nodes(replica, rollout, _list_counted_domains(replica.state.authority, rollout))
+    return count_nodes(waves, *UNCONFIRMED) > 0
 
 
 def assess_reports(replica: Replica, domain_rollout: DomainRollout) -> Completion:
