@@ -7,7 +7,7 @@ import click
 from controller.config.file import load_config
 from controller.config.service import find_service
 from controller.install.host import make_unit_data_directory, report_errors
-from controller.replica.continuity import get_last_seen_head_file, permit_log_creation
+from controller.replica.continuity import find_trace_of_log, permit_log_creation
 from controller.replica.data_format import check_data_format
 from souverix.settings.commands import StrictCommand
 from souverix.settings.options import option
@@ -32,9 +32,10 @@ def bootstrap_command(path: Path) -> None:
         check_data_format(data_dir)
         make_unit_data_directory(data_dir, service)
         with service.as_user():
-            last_seen = get_last_seen_head_file(data_dir).load()
-            if last_seen is not None and last_seen.head.next_offset:
-                click.echo(f"{controller} has already run with {data_dir}; nothing was changed")
-                return
+            if trace := find_trace_of_log(data_dir):
+                raise click.ClickException(
+                    f"{controller} has already run and created {trace}; nothing was changed. If it has lost its event "
+                    "log, restore a backup with `souverix-controller restore`"
+                )
             permit_log_creation(data_dir)
     click.echo(f"{controller} will create its event log when it starts")

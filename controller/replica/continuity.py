@@ -66,6 +66,8 @@ _log = logging.getLogger(__name__)
 #: This file exists in the data directory of every replica that has ever started.
 LAST_SEEN_HEAD_FILE = "last_seen_head.json"
 
+_INCARNATION_FILE = "incarnation.json"
+
 #: Lets a root create its log, and is deleted once the log exists. It is not a setting, because the configuration and
 #: the keys can outlive the volumes.
 CREATION_PERMIT_FILE = "create-log"
@@ -80,6 +82,17 @@ def permit_log_creation(data_dir: Path) -> None:
 def get_last_seen_head_file(directory: Path) -> LastSeenHeadFile:
     """Returns the last seen head file in a replica's data directory."""
     return LastSeenHeadFile(directory / LAST_SEEN_HEAD_FILE)
+
+
+def find_trace_of_log(data_dir: Path) -> Path | None:
+    """Returns a file that shows that a replica has had a log, or None if the replica is new. Raises `LogCorrupt`.
+
+    A replica that stops within `LAST_SEEN_HEAD_INTERVAL_S` of its first start has no last seen head, but it has stored
+    its incarnation before its first commit.
+    """
+    if (last_seen := get_last_seen_head_file(data_dir).load()) is not None:
+        return data_dir / LAST_SEEN_HEAD_FILE if last_seen.head.next_offset else None
+    return path if (path := data_dir / _INCARNATION_FILE).exists() else None
 
 
 def choose_incarnation_after(previous: str) -> str:
@@ -120,7 +133,7 @@ async def open_log_and_check_continuity(
 
 
 def _check_root_is_new(config: ControllerConfig) -> None:
-    """Raises `LogLost` unless `init` or `bootstrap` has just prepared a root that has no log, and it has no backups.
+    """Raises `LogLost` unless `init` or `bootstrap` has just prepared a root that has no log, and it has never run.
 
     A root that has lost its volumes but not its keys, as can happen in Kubernetes, looks like a new one otherwise. If
     it started, backups of the empty fleet would also replace the good ones.
@@ -131,7 +144,14 @@ def _check_root_is_new(config: ControllerConfig) -> None:
         raise LogLost(
             f"the configured store has no log, but this controller has run before and created the backup {newest}. "
             "Recover the store and data_dir, or restore a backup with `souverix-controller restore`. To start with an "
-            f"empty fleet instead, move the backups out of {directory}"
+            f"empty fleet instead, move the backups out of {directory}, and run `souverix-controller bootstrap "
+            "--config CONFIG`"
+        )
+    if trace := find_trace_of_log(identity.data_dir):
+        raise LogLost(
+            f"the configured store has no log, but this controller has run before and created {trace}. Check [log], or "
+            "restore a backup with `souverix-controller restore`. To start with an empty fleet instead, delete that "
+            "file, and run `souverix-controller bootstrap --config CONFIG`"
         )
     # `init` leaves the first join token, which the root deletes as soon as it is in the log.
     if not any((identity.data_dir / name).exists() for name in (CREATION_PERMIT_FILE, tokens.FIRST_FILE)):
@@ -329,7 +349,7 @@ class IncarnationFile:
     """The incarnation file in a replica's data directory. Its methods block, and raise `OSError`."""
 
     def __init__(self, directory: Path) -> None:
-        self._path = directory / "incarnation.json"
+        self._path = directory / _INCARNATION_FILE
         self._lock = threading.Lock()
 
     def load(self) -> StoredIncarnation:

@@ -7,7 +7,7 @@ import pytest
 from controller.eventlog.errors import LogLost
 from controller.eventlog.last_seen_head import LastSeenHead
 from controller.eventlog.port import EMPTY_HASH, Head
-from controller.replica.continuity import get_last_seen_head_file
+from controller.replica.continuity import get_last_seen_head_file, permit_log_creation
 from tests.fleet.fleet import Controller, Fleet
 
 
@@ -44,11 +44,39 @@ def test_bootstrap_permits_one_log(fleet: Fleet) -> None:
     fleet.advance(seconds=5)
     root.ctl("create node n1")
     root.stop()
-    assert "nothing was changed" in root.run("bootstrap", "--config", root.settings_file).out
+    assert "has already run" in root.run("bootstrap", "--config", root.settings_file, code=1).err
 
-    for file in (*root.data_dir.glob("log.sqlite*"), root.data_dir / "last_seen_head.json"):
-        file.unlink()
+    lose_everything_but_the_keys(root)
     with pytest.raises(LogLost, match="souverix-controller bootstrap"):
+        root.start()
+
+
+def test_a_permit_does_not_outweigh_a_run_that_was_too_short_to_record_its_head(fleet: Fleet) -> None:
+    root = fleet.root
+    root.stop()
+    get_last_seen_head_file(root.data_dir).remove()
+
+    assert "has already run" in root.run("bootstrap", "--config", root.settings_file, code=1).err
+
+    permit_log_creation(root.data_dir)
+    for file in root.data_dir.glob("log.sqlite*"):
+        file.unlink()
+    with pytest.raises(LogLost, match=r"has run before.*incarnation\.json"):
+        root.start()
+
+    (root.data_dir / "incarnation.json").unlink()
+    root.run("bootstrap", "--config", root.settings_file)
+    root.start()
+
+
+def test_a_root_with_backups_explains_how_to_start_over(fleet: Fleet) -> None:
+    root, backups = fleet.root, fleet.directory / "old-backups"
+    backups.mkdir()
+    (backups / "global-control-r1-20260101T000000Z.tar.age").touch()
+    root.configure({"backup.directory": str(backups)})
+    lose_everything_but_the_keys(root)
+
+    with pytest.raises(LogLost, match=r"move the backups out of .* run `souverix-controller bootstrap"):
         root.start()
 
 
