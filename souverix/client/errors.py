@@ -20,6 +20,7 @@ TUNNEL_FAILED = "TUNNEL_FAILED"
 
 _DETAILS_KEY = "grpc-status-details-bin"
 _RETRY_LATER = "retry later"
+_JOIN_AGAIN = "ask a fleet-admin for a join token and pass it to `souverixctl auth join`"
 # Default hints by status code and error reason, used if the controller sends none. An empty string means no hint.
 _NEXT_STEPS: Mapping[grpc.StatusCode | str, str] = {
     "SEVERITY_LIMIT_EXCEEDED": (
@@ -47,7 +48,8 @@ _NEXT_STEPS: Mapping[grpc.StatusCode | str, str] = {
         "the controller or the domain's master-of-record may be too old; compare `souverixctl --version` with "
         "`souverixctl get controllers`"
     ),
-    "CERTIFICATE_AUTHORITY_WITHDRAWN": "ask a fleet-admin for a join token and pass it to `souverixctl auth join`",
+    "CERTIFICATE_AUTHORITY_WITHDRAWN": _JOIN_AGAIN,
+    "CERTIFICATE_REVOKED": _JOIN_AGAIN,
     "DOMAIN_OUT_OF_SCOPE": "use `server` to connect to that domain's controller or one of its ancestors",
     "HISTORY_UNAVAILABLE": "choose a later time, or use `souverixctl get audit` to see earlier changes",
     "LINK_DOWN": (

@@ -37,6 +37,23 @@ def test_revoking_a_user_invalidates_their_tokens(
     fleet.ctl("--context=carol", "auth", "join", other_token)
 
 
+def test_the_root_lists_the_zone_tokens_of_a_revoked_user_as_revoked(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    carol = fleet.add_user("carol", "domain-admin", "zone")
+    zone.ctl("create token zone --node by-carol", user=carol)
+    zone.create_token("--node", "by-admin")
+    fleet.advance(seconds=5)
+
+    root.ctl("pki revoke user:carol --domain global --reason stolen")
+    fleet.advance(seconds=5)
+
+    for controller in (zone, root):
+        tokens = controller.ctl("get tokens --domain zone -o json").json["tokens"]
+        states = {token["spec"]["node"]: token["state"] for token in tokens}
+        assert states == {"by-carol": "JOIN_TOKEN_STATE_REVOKED", "by-admin": "JOIN_TOKEN_STATE_OPEN"}
+    assert "for a join token" in zone.ctl("get tokens", user=carol, code=None).err
+
+
 def test_a_token_causes_no_version_skew(fleet: Fleet) -> None:
     fleet.root.ctl(f"federation register-child old --public-key {PUBLIC_KEY} --feature-level 1")
 

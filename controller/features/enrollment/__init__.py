@@ -8,6 +8,7 @@ from controller.features.enrollment.join import JoinService
 from controller.features.enrollment.listener import EnrollmentListener
 from controller.features.enrollment.renewal import CertificateRenewals, RenewalService, UserRenewal
 from controller.features.enrollment.replicas import ReplicaJoinHandler
+from controller.features.enrollment.token_reconciler import JoinTokenReconciler
 from controller.features.enrollment.tpms import TpmEnrollments
 from controller.features.enrollment.users import UserJoinHandler
 from controller.rpc.host import Host
@@ -24,6 +25,7 @@ def install(host: Host) -> None:
     if issuer is not None and authenticator is not None:
         renewals = CertificateRenewals(replica, issuer, authenticator)
         host.run_on_leader(IssuedUserAudit(replica))
+        host.run_on_leader(JoinTokenReconciler(replica))
         if host.config.listen.enrollment_address:
             children = ChildJoinHandler(replica, issuer, authenticator, host.links)
             users = UserJoinHandler(replica, issuer, authenticator)

@@ -29,19 +29,20 @@ def required_role(spec: enrollment_pb2.JoinTokenSpec) -> Role:
 
 
 def why_orphaned(replica: Replica, record: tokens.Record) -> str:
-    """Returns why the creator of an otherwise usable token of this controller no longer vouches for it, or ""."""
-    if not tokens.is_revocable(record, wall_clock_ms()):
+    """Returns why the creator of a usable or revoked token of this controller no longer vouches for it, or ""."""
+    if not record.revoked and not tokens.is_revocable(record, wall_clock_ms()):
         return ""
     creator = Caller(record.create_principal, "", groups=tuple(record.create_groups))
     role = required_role(record.spec)
     if record.needs_role and not replica.authorizer.allows(role, creator, replica.config.controller.domain):
         return f"the token was created by {creator.principal}, who no longer has the {role.label} role"
-    if _is_creator_revoked(replica, record):
+    if is_creator_revoked(replica, record):
         return f"the token was created by {creator.principal}, whose certificate was revoked"
     return ""
 
 
-def _is_creator_revoked(replica: Replica, record: tokens.Record) -> bool:
+def is_creator_revoked(replica: Replica, record: tokens.Record) -> bool:
+    """Returns whether the certificate with which a token of this controller was created has been revoked."""
     state, decrypted_record = replica.state, decrypt_record(record, replica.signer)
     if decrypted_record is not None and decrypted_record.HasField("creator_certificate"):
         return is_revoked(state, decrypted_record.creator_certificate)
