@@ -82,3 +82,16 @@ def test_a_stopped_node_takes_its_edges_down(fleet: Fleet) -> None:
     edge = next(change.edge for change in watch if change.HasField("edge"))
     assert edge.health.state == graph_pb2.EDGE_HEALTH_STATE_DOWN
     assert edge.health.reason == "nodes/edge-1 is DISCONNECTED"
+
+
+def test_a_viewer_of_subtrees_is_told_to_pick_a_domain(fleet: Fleet) -> None:
+    root = fleet.root
+    for domain in ("east", "west"):
+        root.ctl(f"create domain {domain} --parent global")
+    viewer = fleet.add_user("vera", "viewer", "east")
+    root.ctl("create role-binding west --role viewer --member user:vera")
+
+    for command in ("get graph", "get graph east", "get graph --grouped"):
+        assert "get graph DOMAIN --grouped" in root.ctl(command, user=viewer, code=None).err
+
+    assert "east" in root.ctl("get graph east --grouped", user=viewer).out

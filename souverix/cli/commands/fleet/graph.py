@@ -134,11 +134,20 @@ def get_graph(
         return session.connection.fetch_all(request, limit)
 
     reply: Any
-    if grouped:
-        option_values["domain"] = vertex.removeprefix("domains/")
-        reply = send(session, graph_pb2.GetGroupedGraphRequest(include_subtree=True), option_values)
-    else:
-        reply = query_vertex(vertex, call)
+    try:
+        if grouped:
+            option_values["domain"] = vertex.removeprefix("domains/")
+            reply = send(session, graph_pb2.GetGroupedGraphRequest(include_subtree=True), option_values)
+        else:
+            reply = query_vertex(vertex, call)
+    except ApiError as error:
+        # Only the grouped graph of a given domain needs no role in the controller's own domain.
+        if error.code is StatusCode.PERMISSION_DENIED and "role" in error.metadata and not (grouped and vertex):
+            error.next_step = (
+                "pick a domain that you may view, and run `souverixctl get graph DOMAIN --grouped`; "
+                "`souverixctl auth whoami` lists your roles"
+            )
+        raise
     if session.output.prints_names:
         for found_vertex in reply.vertices:
             session.output.name(found_vertex.name)
