@@ -171,6 +171,7 @@ def test_an_air_gapped_zone_presents_its_grant_in_a_bundle(fleet: Fleet, tmp_pat
     root.confirm_membership("--admit", "zone")
     zone.send_bundle(root, "--full")
     root.send_bundle(zone)
+    zone.send_bundle(root)  # The zone has recorded the time of the root's bundle.
 
     assert policy_versions(root, "zone") == {"before": "v1"}
     assert stream_heads(zone, "zone", audit=False) == stream_heads(root, "zone", audit=False)
