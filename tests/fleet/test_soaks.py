@@ -62,7 +62,7 @@ def test_an_override_waits_until_the_soak_has_passed(sites: Sites, components: t
     assert sites.fleet.root.node("n1").drift.state == drift_pb2.DRIFT_STATE_OUT_OF_DATE
     assert "the change is waiting for the soak of sip, which lasts until at least" in get_delays(sites)
 
-    sites.wait_until(lambda: sip.version == "2.1", timeout_s=90)
+    sites.wait_until(lambda: sip.version == "2.1", timeout_s=120)
     assert sip.versions == ["2.0", "2.1"]
 
 

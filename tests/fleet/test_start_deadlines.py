@@ -20,6 +20,7 @@ LATE_S = 130
 @pytest.fixture(autouse=True)
 def _shorten_update_estimate(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controller.fleet.desired.change_rules.DEFAULT_UPDATE_S", 10)
+    monkeypatch.setattr("controller.features.rollouts.waves.DEFAULT_UPDATE_S", 10)
 
 
 @pytest.fixture
@@ -186,8 +187,7 @@ def test_an_agent_without_support_gets_no_deadline(
     assert not any(frame.desired_state.start_deadlines for frame in specs)
 
 
-def test_a_postponed_restart_runs_if_its_freeze_was_removed(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("controller.fleet.desired.change_rules.DEFAULT_UPDATE_S", 10)
+def test_a_postponed_restart_runs_if_its_freeze_was_removed(sites: Sites) -> None:
     node = sites.add_node("n1")
     node.has_calls = True
     freeze_soon(sites)
