@@ -54,10 +54,10 @@ class _FormerOperatorReconciler[K](Reconciler[K]):
         if self.replica.authorizer.enforced:
             self.queue.scan(self._iter_keys)
 
-    @listens_to(ROLE_BINDING.aspect, EXISTENCE)
+    @listens_to("bindings/")
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues all unfinished work if a role binding has changed."""
-        if any(key.subject.startswith("bindings/") for key in applied.select_keys(ROLE_BINDING.aspect, EXISTENCE)):
+        if applied.select_resources("bindings/", ROLE_BINDING.aspect, EXISTENCE):
             self.enqueue_initial()
 
     @abstractmethod
