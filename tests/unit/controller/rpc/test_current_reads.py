@@ -10,7 +10,9 @@ import grpc
 import pytest
 from google.protobuf.field_mask_pb2 import FieldMask
 
+from controller.fleet.twin.hops import Hop, get_link_key
 from controller.rpc import current_reads
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import authority_pb2, node_pb2, policy_pb2
 from tests.unit.controller.harness import PRINCIPAL, Controller
 from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
@@ -132,6 +134,11 @@ async def test_link_between_periodic_syncs_is_not_reported_as_down(above: tuple[
     assert await cause() == "link"
     record = top.replica.state.authority.records["zone"]
     record.sync.mode = authority_pb2.SYNC_MODE_PERIODIC
+    assert await cause() == "link"  # A new sync mode does not explain an earlier failure.
+
+    link = records_pb2.PeerLink(state=records_pb2.PEER_LINK_STATE_UP, next_sync_time={"seconds": int(time.time()) + 60})
+    key = get_link_key(Hop("global-control", "zone-control", "zone"))
+    await top.replica.journal().submit(lambda proposal: proposal.write(*key, link, principal="controller:global"))
     assert await cause() == "schedule"
 
 
