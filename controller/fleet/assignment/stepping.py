@@ -100,6 +100,9 @@ def start_step(
         local_retries=history.local_retries,
     )
     _retain_declaration(node, step, last_step)
+    step.unconfigured_components.extend(
+        last_step.unconfigured_components if last_step.state and is_unfinished else _list_unconfigured(node, components)
+    )
     is_pin_unapplied = is_withdrawable(last_step) and last_step.revision == pinned_id
     replaced_id = get_replaced_revision(last_step) if is_pin_unapplied else pinned_id
     if replaced_id != step.previous_revision:
@@ -153,6 +156,16 @@ def start_job_step(
     )
     set_time(step.expire_time, expire_ms)
     return _add_step(node, step, now_ms)
+
+
+def _list_unconfigured(node: AssignedNode, components: Sequence[StepComponent]) -> list[str]:
+    """Returns the components to which a step gives their first declared configuration."""
+    states = (node.report.get_component_state(component.name) for component in components if component.config_hash)
+    return [
+        state.name
+        for state in states
+        if state.name and not (state.configuration_was_declared or state.configuration_was_declared_earlier)
+    ]
 
 
 def _retain_declaration(node: AssignedNode, step: Step, last_step: Step) -> None:

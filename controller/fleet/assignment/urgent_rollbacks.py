@@ -61,15 +61,18 @@ def find_rollback_specs(
 def _find_earlier_spec(
     node: AssignedNode, policy: str, aborted_id: str, revision: str, name: str
 ) -> ComponentSpec | None:
+    step = find_step(node.record, policy) or Step()
     # The aborted step may have replaced the step that the node has received last.
     attempts = (update.attempt for update in node.report.get_component_state(name).updates[:1])
     sent_ids = (revision_id for source, revision_id in map(parse_attempt, attempts) if source == policy)
     pins = {aborted_id, revision, *(pin for pin in sent_ids if node.assignments.revision(policy, pin))}
-    for declaration, revisions in _iter_earlier_inputs(node, find_step(node.record, policy) or Step(), name):
+    for declaration, revisions in _iter_earlier_inputs(node, step, name):
         states = {pin: node.merge_with(revisions | {policy: pin}, declaration) for pin in pins}
         specs = {pin: node.render(state).components.get(name) for pin, state in states.items()}
         if any(_was_last_sent(node, name, spec) for spec in specs.values()):
-            return specs[revision]
+            # If the aborted change brought the first configuration, the values that it hid have never been run.
+            spec = specs[revision]
+            return None if spec and spec.configuration.fields and name in step.unconfigured_components else spec
     return None
 
 

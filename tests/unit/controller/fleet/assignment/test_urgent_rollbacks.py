@@ -72,6 +72,20 @@ def test_a_frozen_edit_is_left_out(source: str, state: str) -> None:
     assert (site.state(), site.delivered()) == (StepPhase.SOAKING, {})
 
 
+def test_a_rollback_does_not_deliver_a_value_that_the_first_configuration_has_hidden() -> None:
+    site = site_on_stable_revision({"sip": node_pb2.ComponentSpec(target_version="1.0")})
+    site.edit({"sip": BAD}, enforced=True)
+    site.step()
+    site.edit({"sip": component_spec(codec="new")}, "codecs", strategy=None)
+    site.report({"sip": BAD}, was_delivered=True)
+    site.configure(freezes=[domain_pb2.ChangeFreeze(end_time=timestamp(site.root.now_ms + 86_400_000))])
+    site.control("ABORT")
+
+    site.step()
+
+    assert site.delivered().get("sip") != component_spec("1.0", codec="new")
+
+
 def test_a_step_does_not_retain_a_secret() -> None:
     site = site_on_stable_revision({"sip": GOOD})
     site.override(sip=component_spec(password=f"{PREFIX}ciphertext"))
