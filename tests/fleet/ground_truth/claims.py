@@ -194,8 +194,8 @@ class ClaimChecker:
 
 
 def is_held(node: node_pb2.Node) -> bool:
-    """Returns whether a twin shows a restore hold."""
-    return any(delay.reason == DELAY_REASON_HELD for delay in node.drift.delays)
+    """Returns whether a twin shows a restore hold. A backlog hold has the same reason, but needs no lost write."""
+    return any(delay.reason == DELAY_REASON_HELD and "backlog" not in delay.message for delay in node.drift.delays)
 
 
 def _is_live(node: node_pb2.Node, state: NodeState) -> bool:
